@@ -30,14 +30,12 @@ import time
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING
 
 import trio
-from outcome import Value
 
 from liftbridge._log import SyncThread
 from liftbridge.log.errors import LogError
@@ -51,7 +49,8 @@ if TYPE_CHECKING:
 
 Done = Callable[[int], None]
 Failed = Callable[[Exception], None]
-_Requests = dict["LogWriter", dict[tuple[Done, Failed], None]]
+_Callbacks = dict[tuple[Done, Failed], None]
+_Requests = dict["LogWriter", _Callbacks]
 _Results = list[tuple["LogWriter", "int | LogError", float]]
 
 MAX_LOGS = 256  # per flush, of the requests with and without a delay each
@@ -61,14 +60,6 @@ REMEMBERED_LATENCIES = 4096
 # After a sync of this duration, the disk counts as slow for a while.
 SLOW_SECONDS = 5.0
 SLOW_FOR_SECONDS = 30.0
-
-
-@dataclass(frozen=True)
-class _Single:
-    log: LogWriter
-    begun: BegunSync
-    taken: _Requests
-    started: float
 
 
 class Flusher:
@@ -89,12 +80,12 @@ class Flusher:
         self._wake = trio.Event()
         self._serving = False  # `run` is running and was not cancelled
         self._running = 0  # threads of the current flush
-        self._over = trio.Event()  # the end of the current flush
+        self._over: trio.Event | None = None  # the end of the current flush, if a task waits for it
         self._defect: BaseException | None = None
         self._begin_due = self._begin_what_is_due  # one object, so that a turn calls it once
         self._poller: Poller | None = None
         self._thread: SyncThread | None = None
-        self._single: _Single | None = None  # the work of that thread
+        self._single: tuple[LogWriter, BegunSync, _Callbacks] | None = None  # the work of that thread
         self._latencies: deque[float] = deque(maxlen=REMEMBERED_LATENCIES)
         self._flush_began = 0.0
         self._slow = (-inf, 0.0)  # the end of the last slow sync, and how long it took
@@ -168,6 +159,7 @@ class Flusher:
 
     async def _wait_over(self) -> None:
         while self._running:
+            self._over = self._over or trio.Event()
             await self._over.wait()
 
     def _check(self) -> None:
@@ -186,6 +178,10 @@ class Flusher:
         """Begin the next flush, at the end of a turn or of a flush."""
         if self._running:
             return  # its end calls this again
+        if len(self._due) == 1 and self._serving:
+            (log,) = self._due
+            if self._due[log] == -inf and self._begin_single(log):
+                return
         try:
             if self._serving:
                 self._begin(self._due_now())
@@ -203,24 +199,22 @@ class Flusher:
         for share in (due[start::PARALLEL_SYNCS] for start in range(min(PARALLEL_SYNCS, len(due)))):
             taken = {log: self._requests[log] for log in share}
             trio.lowlevel.start_thread_soon(partial(_sync_all, share), partial(self._deliver, token, taken))
-            self._note_begun(share)
-
-    def _note_begun(self, share: Iterable[LogWriter]) -> None:
-        for log in share:
-            del self._requests[log], self._due[log]
-        if not self._running:
-            self._over = trio.Event()
-            self._flush_began = time.perf_counter()
-        self._running += 1
+            for log in share:
+                del self._requests[log], self._due[log]
+            if not self._running:
+                self._flush_began = time.perf_counter()
+            self._running += 1
 
     def _begin_single(self, log: LogWriter) -> bool:
         """Let `SyncThread` sync the only log that is due. Returns False if that takes more than one file."""
         if self._poller is None or self._thread is None or (begun := log.begin_sync()) is None:
             return False
+        self._flush_began = time.perf_counter()
+        self._thread.begin(begun[0].fd)
         self._poller.syncing = True
-        self._single = _Single(log, begun, {log: self._requests[log]}, time.perf_counter())
-        self._thread.begin(begun.segment.fileno())
-        self._note_begun([log])
+        self._running = 1
+        self._single = log, begun, self._requests.pop(log)
+        del self._due[log]
         return True
 
     def _note_defect(self, error: BaseException | None) -> None:
@@ -230,48 +224,58 @@ class Flusher:
 
     def _end_single(self) -> bool:
         """`SyncThread` has synced a file. Returns whether the poller continues to watch it."""
-        poller, thread, single, self._single = self._poller, self._thread, self._single, None
-        assert poller and thread and single, "a sync has ended that nobody has begun"
-        poller.syncing = False
-        failed = thread.end()
+        single, self._single = self._single, None
+        assert self._poller and self._thread and single, "a sync has ended that nobody has begun"
+        self._poller.syncing = False
+        log, begun, callbacks = single
+        failed = self._thread.end()
         result: int | LogError
         try:
-            result = single.log.end_sync(
-                single.begun, OSError(failed, os.strerror(failed)) if failed else None
-            )
+            result = log.end_sync(begun, OSError(failed, os.strerror(failed)) if failed else None)
         except LogError as error:
             result = error
-        self._finish_share(single.taken, Value([(single.log, result, time.perf_counter() - single.started)]))
+        self._running = 0
+        try:
+            self._call_back(callbacks, result, time.perf_counter() - self._flush_began)
+        except BaseException as error:
+            self._note_defect(error)
+        self._end_flush()
         return True
 
     def _deliver(self, token: trio.lowlevel.TrioToken, taken: _Requests, synced: Outcome[_Results]) -> None:
         token.run_sync_soon(self._end_share, taken, synced)
 
     def _end_share(self, taken: _Requests, synced: Outcome[_Results]) -> None:
+        """Call the callbacks for the logs of a worker thread, in a turn."""
         with self._turn:
-            self._finish_share(taken, synced)
+            self._running -= 1
+            try:
+                for log, result, seconds in synced.unwrap():
+                    self._call_back(taken[log], result, seconds)
+            except BaseException as error:
+                self._note_defect(error)
+            if not self._running:
+                self._end_flush()
 
-    def _finish_share(self, taken: _Requests, synced: Outcome[_Results]) -> None:
-        """Call the callbacks for these logs, in a turn."""
-        self._running -= 1
-        try:
-            for log, result, seconds in synced.unwrap():
-                self._latencies.append(seconds)
-                self.counts[bisect_left(LATENCY_BOUNDS, seconds)] += 1
-                self.seconds += seconds
-                if seconds >= SLOW_SECONDS:
-                    self._slow = time.perf_counter(), seconds
-                for done, failed in taken[log]:
-                    if isinstance(result, LogError):
-                        failed(result)
-                    else:
-                        done(result)
-        except BaseException as error:
-            self._note_defect(error)
-        if not self._running:
+    def _call_back(self, callbacks: _Callbacks, result: int | LogError, seconds: float) -> None:
+        """Count the sync of a log, and tell those who have requested it."""
+        self._latencies.append(seconds)
+        self.counts[bisect_left(LATENCY_BOUNDS, seconds)] += 1
+        self.seconds += seconds
+        if seconds >= SLOW_SECONDS:
+            self._slow = time.perf_counter(), seconds
+        for done, failed in callbacks:
+            if isinstance(result, LogError):
+                failed(result)
+            else:
+                done(result)
+
+    def _end_flush(self) -> None:
+        if self._over is not None:
             self._over.set()
-            if self._due:
-                self._turn.later(self._begin_due)
+            self._over = None
+        if self._due:
+            self._turn.later(self._begin_due)
 
 
 def _sync_all(logs: list[LogWriter]) -> _Results:
