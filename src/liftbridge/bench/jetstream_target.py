@@ -17,7 +17,7 @@ import logging
 import secrets
 import socket
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,7 @@ from liftbridge.bench import common, messages
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_subscriber import KINDS, consumer
 from liftbridge.bench.server import NATS_SETTINGS, ServerUnderTest, address, write_settings
-from liftbridge.bench.sockets import connect, greet
+from liftbridge.bench.sockets import CONNECT_SECONDS, connect, greet
 from liftbridge.bench.target import Load, Publisher, Share, Subscriber, Target, nats_publisher
 from liftbridge.nats.embedded import EmbeddedNats, EmbeddedNatsError
 
@@ -45,12 +45,13 @@ class JetStreamTarget(Target):
 
     def __init__(self, server: ServerUnderTest, consumer_kind: str = KINDS[0]) -> None:
         self.server = server
+        self._replicas = 1
         self._consumer_kind = consumer_kind
 
     @asynccontextmanager
     async def stream(self) -> AsyncIterator[str]:
         name = f"bench-{secrets.token_hex(4)}"
-        settings = {"name": name, "subjects": [name], "storage": "file", "num_replicas": 1}
+        settings = {"name": name, "subjects": [name], "storage": "file", "num_replicas": self._replicas}
         await self._call(f"STREAM.CREATE.{name}", settings)
         try:
             yield name
@@ -88,12 +89,13 @@ class JetStreamTarget(Target):
             raise BenchError(f"JetStream refuses {method}: {answer['error'].get('description', answer)}")
         return answer
 
-    def _ask(self, subject: str, payload: bytes) -> dict[str, Any]:
+    def _ask(self, subject: str, payload: bytes, seconds: float = CONNECT_SECONDS) -> dict[str, Any]:
         inbox = f"_INBOX.{secrets.token_hex(8)}"
         try:
             with connect(self.server.nats) as connection:
                 greet(connection, f"SUB {inbox} 1\r\n".encode())
                 connection.sendall(messages.nats_pub(subject, payload, inbox))
+                connection.settimeout(seconds)
                 return _answer(connection)
         except OSError as error:
             raise BenchError(f"JetStream does not answer {subject}: {error}") from error
@@ -122,22 +124,30 @@ async def jetstream(options: argparse.Namespace, sync: str) -> AsyncIterator[Jet
     """Run a nats-server with JetStream for the block, and remove its files afterwards. Raises BenchError."""
     common.check_data_dir(options)
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=options.data_dir) as name:
-        directory = Path(name).resolve()
-        config = directory / "nats.conf"
-        settings = {
-            **NATS_SETTINGS,
-            "jetstream": {"store_dir": str(directory / "data"), "sync_interval": SYNC_INTERVALS[sync]},
-        }
-        write_settings(config, settings)
-        log = logging.getLogger("liftbridge.bench.jetstream")
-        log.setLevel(logging.CRITICAL + 1)  # what it says when it does not start is in the error
-        nats = EmbeddedNats(config_file=config, log_to=log, runtime_dir=directory / "run")
         async with trio.open_nursery() as nursery:
-            try:
-                url = await nursery.start(nats.run)
-            except EmbeddedNatsError as error:
-                raise BenchError(f"JetStream does not start: {error}") from error
-            where = address(url, 4222)
-            server = ServerUnderTest(where, where, sync, nats.pid, None, directory)
+            server = await start_jetstream(nursery, Path(name).resolve(), sync, {})
             yield JetStreamTarget(server, getattr(options, "jetstream_consumer", KINDS[0]))
             nursery.cancel_scope.cancel()
+
+
+async def start_jetstream(
+    nursery: trio.Nursery, directory: Path, sync: str, more: Mapping[str, object]
+) -> ServerUnderTest:
+    """Start a nats-server with JetStream and `more` settings, which ends with the nursery's tasks. Raises
+    BenchError."""
+    config = directory / "nats.conf"
+    settings = {
+        **NATS_SETTINGS,
+        "jetstream": {"store_dir": str(directory / "data"), "sync_interval": SYNC_INTERVALS[sync]},
+        **more,
+    }
+    write_settings(config, settings)
+    log = logging.getLogger("liftbridge.bench.jetstream")
+    log.setLevel(logging.CRITICAL + 1)  # what it says when it does not start is in the error
+    nats = EmbeddedNats(config_file=config, log_to=log, runtime_dir=directory / "run")
+    try:
+        url = await nursery.start(nats.run)
+    except EmbeddedNatsError as error:
+        raise BenchError(f"JetStream does not start: {error}") from error
+    where = address(url, 4222)
+    return ServerUnderTest(where, where, sync, nats.pid, None, directory)

@@ -3,21 +3,26 @@
 Three servers run on one machine with one NATS server. Streams with one replica and with three take turns, and
 the difference is the cost of replication. Everything else is as in `publish`: ack policy `ALL`, every ack
 checked, and every message stored once. The servers share the processors with the load generator, so the
-result shows what one machine can do, not three.
+result shows what one machine can do, not three. Publishers of gRPC connect to the leader, and "server CPU" is
+that of the leader.
 
-Tests: tests/bench/test_bench_suite.py.
+With `--against jetstream`, the streams with three replicas take turns with those of a JetStream cluster of
+three servers, whose publishers connect to the leader as well.
+
+Tests: tests/bench/test_bench_suite.py, tests/bench/test_bench_jetstream_cluster.py.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import trio
 
-from liftbridge.bench import common, publish, streams
+from liftbridge.bench import common, publish, rounds, streams
 from liftbridge.bench.errors import BenchError
+from liftbridge.bench.jetstream_cluster import jetstream_cluster
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
 from liftbridge.bench.report import Result
 from liftbridge.bench.server import ServerUnderTest, own_cluster
@@ -39,23 +44,30 @@ class ReplicatedTarget(LiftbridgeTarget):
         self._apis = apis
         self._replicas = replicas
 
-    def stream(self) -> AbstractAsyncContextManager[str]:
-        """Create a stream with one partition and its replicas for the block."""
-        return self._api.temporary(self._replicas)
+    @asynccontextmanager
+    async def stream(self) -> AsyncIterator[str]:
+        """Create a stream with one partition and its replicas for the block. Its leader is `server` then."""
+        async with self._api.temporary(self._replicas) as name:
+            self.server = self.server.led_by(await self._leader(name))
+            yield name
 
     async def stored(self, stream: str) -> tuple[int, int]:
         """Return how many messages of a stream are committed and stored at its leader."""
+        high_watermark, newest = await self._apis[await self._leader(stream)].offsets(stream)
+        return high_watermark + 1, newest + 1
+
+    async def _leader(self, stream: str) -> tuple[str, int]:
         with trio.fail_after(streams.CALL_SECONDS):
             found = await self._api.api.FetchMetadata(api_pb2.FetchMetadataRequest(streams=[stream]))
         leader = found.streamMetadata[0].partitions[0].leader
         (broker,) = (broker for broker in found.brokers if broker.id == leader)
-        high_watermark, newest = await self._apis[broker.host, broker.port].offsets(stream)
-        return high_watermark + 1, newest + 1
+        return broker.host, broker.port
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser, size=256)
     common.add_sync(parser, default="both")
+    rounds.add_arguments(parser)
     publish.add_load_arguments(parser, window=publish.DEFAULT_WINDOW)
     parser.set_defaults(messages=None, ack_policy="all")
 
@@ -74,4 +86,8 @@ async def _targets(options: argparse.Namespace, sync: str) -> AsyncIterator[list
             each.grpc: await stack.enter_async_context(streams.connect(each))
             for each in (server, *server.others)
         }
-        yield [ReplicatedTarget(server, apis, replicas) for replicas in REPLICAS]
+        if options.against:
+            other = await stack.enter_async_context(jetstream_cluster(options, sync, SERVERS))
+            yield [ReplicatedTarget(server, apis, SERVERS), other]
+        else:
+            yield [ReplicatedTarget(server, apis, replicas) for replicas in REPLICAS]

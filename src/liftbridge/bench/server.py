@@ -71,6 +71,13 @@ class ServerUnderTest:
         others = {f"server{number}": other.pid for number, other in enumerate(self.others, 2)}
         return {"server": self.pid, "nats": self.nats_pid, **others}
 
+    def led_by(self, grpc: tuple[str, int]) -> ServerUnderTest:
+        """Return the same cluster with the server at this address first. Publishers connect to that one."""
+        servers = [replace(self, others=()), *self.others]
+        (leader,) = (each for each in servers if each.grpc == grpc)
+        others = tuple(each for each in servers if each is not leader)
+        return replace(leader, nats_pid=self.nats_pid, others=others)
+
 
 def address(text: str, default_port: int) -> tuple[str, int]:
     """Return host and port of `host`, `host:port`, `[ipv6]:port` or a URL with one. Raises BenchError."""
