@@ -22,7 +22,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class AckLimits:
     """The offsets up to which acks may be sent, by ack policy; -1 for none."""
 
@@ -59,16 +59,17 @@ class AckGate:
             leased: whether the lease is valid, confirmed by the controller or by all possible successors.
             confirmed: whether the controller has confirmed it.
         """
-        if not self._closed:
-            own = (synced if self._durable else written) - 1
-            committed = self._limits.all
-            if confirmed or not self._unclean:
-                committed = max(committed, high_watermark)
-            leader = max(self._limits.leader, committed)
-            if leased:
-                leader = max(leader, own)
-            self._limits = AckLimits(leader, committed)
-        return self._limits
+        limits = self._limits
+        if self._closed:
+            return limits
+        leader, committed = limits.leader, limits.all
+        if high_watermark > committed and (confirmed or not self._unclean):
+            committed = high_watermark
+        own = (synced if self._durable else written) - 1
+        if leased and own > leader:
+            leader = own
+        self._limits = limits = AckLimits(max(committed, leader), committed)
+        return limits
 
     def close(self) -> None:
         """The leader steps down: from now on, the limits are -1."""

@@ -65,6 +65,12 @@ _SESSION = struct.Struct("<QQqQ")
 _SIGNED = struct.Struct("<q")
 _UNSIGNED = struct.Struct("<Q")
 _BATCH = struct.Struct("<BII")
+# The usual records as a whole: one batch that follows the last, without and with a new high watermark; a
+# position with one or two new offsets.
+_NEXT_BATCH = struct.Struct("<BIBHBII")
+_NEXT_BATCH_COMMITS = struct.Struct("<BIBHqBII")
+_ONE_OFFSET = struct.Struct("<BIBQ")
+_TWO_OFFSETS = struct.Struct("<BIBQQ")
 
 _DECLARES, _BEGINS, _MOVES, _FORGETS, _GRANTS, _RETURNS_CLOCK = 1, 2, 3, 4, 5, 6
 _ACCEPTS, _DIVERGES, _BEGINS_AT, _FENCES, _HAS_DATA, _SENDS_CLOCK = 1, 2, 3, 4, 5, 6
@@ -195,6 +201,12 @@ class FollowerCodec:
                 fetch.synced_offset,
                 fetch.log_start,
             )
+        if fetch.last_epoch == before.last_epoch and fetch.log_start == before.log_start:
+            next_offset, synced_offset = fetch.next_offset, fetch.synced_offset
+            if next_offset != before.next_offset:
+                if synced_offset == before.synced_offset:
+                    return _ONE_OFFSET.pack(_MOVES, alias, _NEXT, next_offset)
+                return _TWO_OFFSETS.pack(_MOVES, alias, _NEXT | _SYNCED, next_offset, synced_offset)
         return _moved(alias, before, fetch)
 
     def forget(self, key: PartitionKey) -> bytes:
@@ -230,6 +242,33 @@ class FollowerCodec:
         except struct.error:
             raise CodecError("a message of a leader is incomplete") from None
         return update
+
+    def decode_batch(self, message: bytes, size: int) -> tuple[PartitionKey, Data] | None:
+        """Decode the usual message in one step: it describes one batch of `size` bytes that follows the last.
+        Returns None, without any effect, for all others. They are for `decode`."""
+        if len(message) == _NEXT_BATCH_COMMITS.size:
+            kind, alias, flags, count, committed, more, length, span = _NEXT_BATCH_COMMITS.unpack(message)
+            if flags != _NEW_HIGH_WATERMARK or committed < -1:
+                return None
+        elif len(message) == _NEXT_BATCH.size:
+            kind, alias, flags, count, more, length, span = _NEXT_BATCH.unpack(message)
+            if flags:
+                return None
+        else:
+            return None
+        said = self._said.get(alias)
+        if kind != _HAS_DATA or count != 1 or more or length != size or not size or said is None:
+            return None
+        first = said.next_offset
+        following = first + span
+        if first < 0 or said.epoch < 0 or following > MAX_NUMBER:
+            return None
+        said.next_offset = following
+        if flags:
+            said.high_watermark = committed
+        batches = (Batch(first, following, said.epoch, size),)
+        data = Data(said.leader_epoch, said.session, batches, said.high_watermark, said.log_start)
+        return self._keys[alias], data
 
     def _key(self, alias: int) -> PartitionKey | None:
         """Return the partition of an alias, or None if it was forgotten."""
@@ -405,6 +444,36 @@ class LeaderCodec:
             raise CodecError("a message of a follower is incomplete") from None
         return update
 
+    def decode_move(self, message: bytes) -> tuple[PartitionKey, FetchPosition] | None:
+        """Decode the usual message in one step: the log of one partition has grown. Returns None, without any
+        effect, for all others. They are for `decode`."""
+        if len(message) == _ONE_OFFSET.size:
+            kind, alias, flags, next_offset = _ONE_OFFSET.unpack(message)
+            before = self._stated.get(alias)
+            if flags != _NEXT or before is None:
+                return None
+            synced_offset = before.synced_offset
+        elif len(message) == _TWO_OFFSETS.size:
+            kind, alias, flags, next_offset, synced_offset = _TWO_OFFSETS.unpack(message)
+            before = self._stated.get(alias)
+            if flags != _NEXT | _SYNCED or before is None or synced_offset > MAX_NUMBER:
+                return None
+        else:
+            return None
+        if kind != _MOVES or not before.log_start <= next_offset <= MAX_NUMBER:
+            return None
+        self._stated[alias] = fetch = FetchPosition(
+            before.broker,
+            before.broker_epoch,
+            before.leader_epoch,
+            before.session,
+            next_offset,
+            before.last_epoch,
+            synced_offset,
+            before.log_start,
+        )
+        return self._keys[alias], fetch
+
     def _declare(self, message: bytes, position: int, update: FollowerUpdate) -> int:
         _, alias, stream, partition = _DECLARE.unpack_from(message, position)
         key = uuid.UUID(bytes=stream), partition
@@ -512,11 +581,24 @@ class LeaderCodec:
         alias = self._aliases.get(key)
         if alias is None:
             return b""
-        assert len(data.batches) <= MAX_BATCHES, len(data.batches)
         said = self._said.get(alias)
+        if said is not None and (said.session != data.session or said.leader_epoch != data.leader_epoch):
+            said = None
+        if said is not None and len(data.batches) == 1 and said.log_start == data.log_start:
+            (batch,) = data.batches
+            span = batch.next_offset - batch.first
+            if batch.first == said.next_offset and batch.epoch == said.epoch and span <= _UINT32:
+                said.next_offset = batch.next_offset
+                if said.high_watermark == data.high_watermark:
+                    return _NEXT_BATCH.pack(_HAS_DATA, alias, 0, 1, 0, batch.size, span)
+                said.high_watermark = data.high_watermark
+                return _NEXT_BATCH_COMMITS.pack(
+                    _HAS_DATA, alias, _NEW_HIGH_WATERMARK, 1, data.high_watermark, 0, batch.size, span
+                )
+        assert len(data.batches) <= MAX_BATCHES, len(data.batches)
         parts = [b""]
         flags = 0
-        if said is None or said.session != data.session or said.leader_epoch != data.leader_epoch:
+        if said is None:
             said = _Said(data.leader_epoch, data.session, data.high_watermark, data.log_start)
             self._said[alias] = said
             flags = _NEW_SESSION

@@ -55,6 +55,13 @@ class Link(Generic[Key]):
         """The follower has handled this number of bytes."""
         self._credit += size
 
+    def take(self, size: int) -> bool:
+        """Use credit without a turn, if there is some and no partition waits. Returns whether it was used."""
+        if self._credit <= 0 or self._turns:
+            return False
+        self._credit -= size
+        return True
+
     def offer(self, key: Key) -> None:
         """A partition has data to send."""
         self._turns.setdefault(key)
@@ -123,9 +130,10 @@ class Receipts:
         self._step = max(1, window // 4)
         self._dealt_with = 0
 
-    def dealt_with(self, size: int) -> None:
-        """This number of bytes was appended or dropped."""
+    def dealt_with(self, size: int) -> bool:
+        """This number of bytes was appended or dropped. Returns whether credit has to be given back now."""
         self._dealt_with += size
+        return self._dealt_with >= self._step
 
     def grant(self, *, idle: bool = False) -> int:
         """Return the number of bytes to give back now; 0 for none. All of them if no more data is

@@ -110,6 +110,7 @@ class Nothing:
 
 Action: TypeAlias = Append | Truncate | Restart | Refetch | Wait | Damaged | Nothing
 NOTHING = Nothing()
+APPEND_ONE = Append(1)
 
 
 def sessions_of(broker_epoch: int) -> Iterator[int]:
@@ -197,25 +198,28 @@ class Follower:
         assert not self.damaged, "a damaged replica states nothing"
         self._session = next(self._sessions)
         self._answered = False
-        return self._fetch_position(self._session)
+        fetch = self._fetch_position(self._session, None)
+        assert fetch is not None
+        return fetch
 
     def progress(self) -> FetchPosition | None:
         """Return a fetch position if the log has grown or was synced since the last one; otherwise None."""
-        if self._session is None or self._stated == self._ends():
-            return None
-        return self._fetch_position(self._session)
+        return None if self._session is None else self._fetch_position(self._session, self._stated)
 
     def position(self) -> FetchPosition | None:
         """Return the current fetch position, which the leader answers; None between sessions."""
-        return None if self._session is None else self._fetch_position(self._session)
+        return None if self._session is None else self._fetch_position(self._session, None)
 
-    def _ends(self) -> tuple[int, int, int]:
+    def _fetch_position(self, session: int, unless: tuple[int, int, int] | None) -> FetchPosition | None:
+        """Return the current fetch position; None if the ends of the log are those in `unless`."""
         log = self._log
-        return log.next_offset, log.last_epoch, log.synced_offset
-
-    def _fetch_position(self, session: int) -> FetchPosition:
-        self._stated = self._ends()
-        next_offset, last_epoch, synced_offset = self._stated
+        next_offset, last_epoch, synced_offset = self._stated = (
+            log.next_offset,
+            log.last_epoch,
+            log.synced_offset,
+        )
+        if self._stated == unless:
+            return None
         return FetchPosition(
             self._broker,
             self._broker_epoch,
@@ -223,8 +227,8 @@ class Follower:
             session,
             next_offset,
             last_epoch,
-            min(synced_offset, next_offset),
-            self._log.start_offset,
+            min(next_offset, synced_offset),
+            log.start_offset,
             self._leader_time,
         )
 
@@ -239,7 +243,8 @@ class Follower:
             return NOTHING  # the session has ended
         self._answered = True
         if isinstance(message, Data):
-            self._leader_time = max(self._leader_time, message.sent)
+            if message.sent > self._leader_time:
+                self._leader_time = message.sent
             return self._data(message)
         if isinstance(message, Accepted):
             self._accepted = True
@@ -257,10 +262,12 @@ class Follower:
         return self._high_watermark
 
     def _committed(self, high_watermark: int) -> None:
-        self._leader_committed = max(self._leader_committed, high_watermark)
-        self._high_watermark = max(
-            self._high_watermark, min(self._leader_committed, self._log.next_offset - 1)
-        )
+        if high_watermark > self._leader_committed:
+            self._leader_committed = high_watermark
+        if self._leader_committed > self._high_watermark:
+            last = self._log.next_offset - 1
+            if last > self._high_watermark:
+                self._high_watermark = min(last, self._leader_committed)
 
     def _fenced(self, message: Fenced) -> Action:
         if message.session != self._session and message.reason is not Fence.OLD_SESSION:
@@ -283,18 +290,21 @@ class Follower:
         end, epoch = self._log.next_offset, self._log.last_epoch
         fresh = 0
         for batch in data.batches:
-            if not fresh and self._is_duplicate(batch, end, epoch):
-                if self._epoch_at(batch) != batch.epoch:
-                    return self._refetch(RejectReason.CONFLICT)
-                continue
-            reason = self._reject_reason(batch, end, epoch)
-            if reason is not None:
-                return self._refetch(reason)
+            # The usual batch has records of this leader, and begins where the log ends.
+            if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):
+                if not fresh and self._is_duplicate(batch, end, epoch):
+                    if self._epoch_at(batch) != batch.epoch:
+                        return self._refetch(RejectReason.CONFLICT)
+                    continue
+                reason = self._reject_reason(batch, end, epoch)
+                if reason is not None:
+                    return self._refetch(reason)
             end, epoch = batch.next_offset, batch.epoch
             fresh += 1
-        self._leader_committed = max(self._leader_committed, data.high_watermark)
+        if data.high_watermark > self._leader_committed:
+            self._leader_committed = data.high_watermark
         if fresh:
-            return Append(fresh)
+            return APPEND_ONE if fresh == 1 else Append(fresh)
         self._committed(data.high_watermark)
         return NOTHING
 

@@ -82,6 +82,7 @@ class InSync:
         self._max_lag = max_lag
         self._pending: IsrChange | None = None
         self._possible: set[str] = set()
+        self._maximal: frozenset[str] | None = None  # each commit asks for it; None after a change
         self._not_before = float("-inf")
 
     @property
@@ -106,8 +107,10 @@ class InSync:
     @property
     def maximal(self) -> frozenset[str]:
         """All brokers that may be in the ISR of the metadata now."""
-        proposed = {broker for broker, _ in self._pending.isr} if self._pending is not None else set()
-        return frozenset({*self._partition.isr, *proposed, *self._possible})
+        if self._maximal is None:
+            proposed = {broker for broker, _ in self._pending.isr} if self._pending is not None else set()
+            self._maximal = frozenset({*self._partition.isr, *proposed, *self._possible})
+        return self._maximal
 
     @property
     def successors(self) -> frozenset[str]:
@@ -122,7 +125,7 @@ class InSync:
         if partition.epoch > self._partition.epoch:
             # An earlier proposal names the previous partition epoch, so it can no longer have an effect.
             self._partition = partition
-            self._pending = None
+            self._pending = self._maximal = None
             self._possible.clear()
 
     def propose(self, followers: Mapping[str, Progress], basis: Basis, now: float) -> IsrChange | None:
@@ -154,6 +157,7 @@ class InSync:
         if len(staying) == len(self._partition.isr) and not coming and not lost and not lingering:
             return None
         members = tuple((broker, self._broker_epoch(broker, followers)) for broker in (*staying, *coming))
+        self._maximal = None
         self._pending = IsrChange(
             self._stream_id,
             self._partition.id,
@@ -176,7 +180,7 @@ class InSync:
             self._possible.update(broker for broker, _ in change.isr)
         elif outcome.refusal is None:
             return
-        self._pending = None
+        self._pending = self._maximal = None
         # Until the local metadata has caught up with the reason, the same proposal would be refused again.
         self._not_before = now + self._max_lag / 4
 

@@ -54,7 +54,7 @@ from liftbridge.replication.messages import (
 from liftbridge.replication.progress import Progress
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class SendFrom:
     """The next position to send to a follower.
 
@@ -82,6 +82,12 @@ class Leader:
         broker_epochs: those of the active brokers.
         max_lag: how long an in-sync replica may lag, in the unit of all times here.
         now: the time.
+
+    Attributes, all read only:
+        high_watermark: the last committed offset; -1 for none.
+        retired: whether it has stepped down.
+        isr: the in-sync replicas.
+        followers: the known state of the followers, by broker.
     """
 
     def __init__(
@@ -105,33 +111,20 @@ class Leader:
         self._guarantees = guarantees
         self._log = log
         self._replicas = partition.replicas
-        self._high_watermark = min(high_watermark, log.next_offset - 1)
-        self._isr = InSync(broker, stream_id, partition, broker_epochs, max_lag)
+        self.high_watermark = min(high_watermark, log.next_offset - 1)
+        self.isr = InSync(broker, stream_id, partition, broker_epochs, max_lag)
         self._broker_epochs = broker_epochs
         self._acks = AckGate(guarantees.synced, guarantees.unclean_election)
-        self._retired = False
+        self.retired = False
+        self._count_isr()
         # From now on, in-sync replicas have the maximum lag to report a position.
-        self._followers = {each: Progress(last_caught_up=now) for each in partition.isr if each != broker}
-
-    @property
-    def high_watermark(self) -> int:
-        """The last committed offset; -1 for none."""
-        return self._high_watermark
+        self.followers = {each: Progress(last_caught_up=now) for each in partition.isr if each != broker}
 
     @property
     def established(self) -> bool:
         """Whether the leader knows all messages that earlier leaders committed. Only then is its high
         watermark at least as high as any that clients have seen (KIP-207)."""
-        return self._high_watermark + 1 >= self.epoch_start
-
-    @property
-    def retired(self) -> bool:
-        """Whether it has stepped down."""
-        return self._retired
-
-    @property
-    def isr(self) -> InSync:
-        return self._isr
+        return self.high_watermark + 1 >= self.epoch_start
 
     @property
     def broker_epochs(self) -> Mapping[str, int]:
@@ -141,12 +134,10 @@ class Leader:
     @property
     def under_min_isr(self) -> bool:
         """Whether nothing can be committed, so that messages with ack policy ALL may be refused."""
-        return len(self._isr.committed) < self._isr.required(self._guarantees)
+        return self._under_min_isr
 
-    @property
-    def followers(self) -> Mapping[str, Progress]:
-        """The known state of the followers, by broker; read only."""
-        return self._followers
+    def _count_isr(self) -> None:
+        self._under_min_isr = len(self.isr.committed) < self.isr.required(self._guarantees)
 
     # -- fetch positions
 
@@ -158,7 +149,9 @@ class Leader:
         fence = self._fence(fetch)
         if fence is not None:
             return Fenced(self.epoch, fetch.session, fence)
-        progress = self._followers.setdefault(fetch.broker, Progress())
+        progress = self.followers.get(fetch.broker)
+        if progress is None:
+            progress = self.followers[fetch.broker] = Progress()
         if progress.outdated(fetch):
             return Fenced(self.epoch, fetch.session, Fence.OLD_SESSION)
         refused = self._compare(fetch)
@@ -167,13 +160,13 @@ class Leader:
             return refused
         progress.stated(fetch, self._end, self._guarantees.synced, now)
         self.commit()
-        return Accepted(self.epoch, fetch.session, self._high_watermark)
+        return Accepted(self.epoch, fetch.session, self.high_watermark)
 
     def _fence(self, fetch: FetchPosition) -> Fence | None:
         if fetch.leader_epoch > self.epoch:
             # Also after stepping down: this broker may lead a newer epoch that it does not know yet.
             return Fence.UNKNOWN_LEADER_EPOCH
-        if self._retired:
+        if self.retired:
             return Fence.NOT_LEADING
         if fetch.leader_epoch < self.epoch:
             return Fence.OLD_LEADER_EPOCH
@@ -221,10 +214,17 @@ class Leader:
 
     def send_from(self, broker: str) -> SendFrom | None:
         """Return what to send to a follower next; None until its log was found to match."""
-        progress = self._followers.get(broker)
-        if progress is None or not progress.verified or self._retired:
+        progress = self.followers.get(broker)
+        if progress is None or not progress.verified or self.retired:
             return None
         return SendFrom(progress.session, progress.sent_offset, progress.sent_epoch)
+
+    def has_more(self, broker: str) -> bool:
+        """Whether the log has records that `send_from` would send to a follower."""
+        progress = self.followers.get(broker)
+        if progress is None or not progress.verified or self.retired:
+            return False
+        return progress.sent_offset < self._log.next_offset
 
     def data(
         self, broker: str, session: int, batches: Iterable[Batch] = (), now: float = NEVER
@@ -235,14 +235,14 @@ class Leader:
         Without the time, it does not extend the lease when the follower returns it. Returns None if the
         session has ended.
         """
-        progress = self._followers.get(broker)
-        if progress is None or not progress.verified or progress.session != session or self._retired:
+        progress = self.followers.get(broker)
+        if progress is None or not progress.verified or progress.session != session or self.retired:
             return None
         sent = tuple(batches)
         if sent:
             assert sent[0].first == progress.sent_offset, (sent[0], progress)
             progress.sent_offset, progress.sent_epoch = sent[-1].next_offset, sent[-1].epoch
-        return Data(self.epoch, session, sent, self._high_watermark, self._log.start_offset, now)
+        return Data(self.epoch, session, sent, self.high_watermark, self._log.start_offset, now)
 
     # -- committing
 
@@ -255,25 +255,32 @@ class Leader:
         """Move the high watermark as far as possible and return it. Call it after appends and syncs of the
         leader's log.
         """
-        if self._retired or self.under_min_isr:
-            return self._high_watermark
-        least = self._end
-        for broker in self._isr.maximal:
+        if self.retired or self.under_min_isr:
+            return self.high_watermark
+        least, durable = self._end, self._guarantees.synced
+        if least <= self.high_watermark + 1:
+            return self.high_watermark
+        for broker in self.isr.maximal:
             if broker == self.broker:
                 continue
-            progress = self._followers.get(broker)
+            progress = self.followers.get(broker)
             if progress is None or not progress.verified:
-                return self._high_watermark
-            least = min(least, progress.position(self._guarantees.synced))
-        self._high_watermark = max(self._high_watermark, least - 1)
-        return self._high_watermark
+                return self.high_watermark
+            position = progress.position(durable)
+            if position <= self.high_watermark + 1:
+                return self.high_watermark
+            if position < least:
+                least = position
+        self.high_watermark = least - 1
+        return self.high_watermark
 
     def acks(self, lease: Lease, now: float) -> AckLimits:
         """Return the offsets up to which acks may be sent."""
+        log = self._log
         return self._acks.limits(
-            self._log.next_offset,
-            self._log.synced_offset,
-            self._high_watermark,
+            log.next_offset,
+            log.synced_offset,
+            self.high_watermark,
             leased=self.leased(lease, now),
             confirmed=now < lease.until,
         )
@@ -281,9 +288,9 @@ class Leader:
     def leased(self, lease: Lease, now: float) -> bool:
         """Whether the leader may send acks without asking other brokers. Another leader may exist already,
         but not before the lease ends."""
-        if self._retired:
+        if self.retired:
             return False
-        return now < lease.until or lease.valid(now, self._followed_at(self._isr.successors))
+        return now < lease.until or lease.valid(now, self._followed_at(self.isr.successors))
 
     def followed(self, broker: str, session: int, since: float) -> None:
         """A follower has confirmed that it followed this leader in this session at `since`, or later.
@@ -291,28 +298,28 @@ class Leader:
         This replaces `FetchPosition.leader_time` for followers that have everything and send no new
         positions.
         """
-        progress = self._followers.get(broker)
+        progress = self.followers.get(broker)
         if progress is not None and progress.verified and progress.session == session:
             progress.followed(since, self._end, self._guarantees.synced)
 
     def _followed_at(self, brokers: Iterable[str]) -> list[float]:
         """Return the times at which these brokers have certainly followed this leader."""
-        return [self._followers[each].followed_at if each in self._followers else NEVER for each in brokers]
+        return [self.followers[each].followed_at if each in self.followers else NEVER for each in brokers]
 
     # -- ISR
 
     def propose(self, now: float) -> IsrChange | None:
         """Return the change of the ISR that should be proposed, if any; see `InSync.propose`."""
-        if self._retired:
+        if self.retired:
             return None
-        basis = Basis(self._high_watermark, self.epoch_start, self._guarantees.synced)
-        return self._isr.propose(self._followers, basis, now)
+        basis = Basis(self.high_watermark, self.epoch_start, self._guarantees.synced)
+        return self.isr.propose(self.followers, basis, now)
 
     def resolve(self, change: IsrChange, outcome: Result | Unknown, now: float) -> None:
         """Handle the outcome of a proposal. May move the high watermark."""
-        self._isr.resolve(change, outcome, now)
+        self.isr.resolve(change, outcome, now)
         partition = outcome.partition if isinstance(outcome, Result) else None
-        if partition is not None and partition.epoch > self._isr.epoch:
+        if partition is not None and partition.epoch > self.isr.epoch:
             # Also if it was refused: the partition may have changed, perhaps by this very proposal if it
             # arrived twice. Then nothing may be committed based on the previous ISR.
             self.metadata(partition, self._broker_epochs, now)
@@ -321,6 +328,7 @@ class Leader:
     def guarantee(self, guarantees: Guarantees) -> None:
         """The stream has these guarantees from now on. `commit` is to be called then."""
         self._guarantees = guarantees
+        self._count_isr()
         self._acks.require(durable=guarantees.synced)
 
     def metadata(self, partition: Partition | None, broker_epochs: Mapping[str, int], now: float) -> bool:
@@ -336,20 +344,21 @@ class Leader:
             # The outcome of a proposal may be older than the known metadata.
             if partition is None or partition.leader_epoch > self.epoch:
                 self.retire()
-            return not self._retired
+            return not self.retired
         self._broker_epochs = broker_epochs
-        self._isr.metadata(partition, broker_epochs)
-        if partition.epoch >= self._isr.epoch:
+        self.isr.metadata(partition, broker_epochs)
+        self._count_isr()
+        if partition.epoch >= self.isr.epoch:
             self._replicas = partition.replicas
-        for broker in [each for each in self._followers if each not in self._replicas]:
-            del self._followers[broker]
-        for broker in self._isr.committed:
+        for broker in [each for each in self.followers if each not in self._replicas]:
+            del self.followers[broker]
+        for broker in self.isr.committed:
             if broker != self.broker:
-                self._followers.setdefault(broker, Progress(last_caught_up=now))
+                self.followers.setdefault(broker, Progress(last_caught_up=now))
         self.commit()
-        return not self._retired
+        return not self.retired
 
     def retire(self) -> None:
         """Stop leading: the first step of stepping down."""
-        self._retired = True
+        self.retired = True
         self._acks.close()

@@ -36,28 +36,26 @@ class Lease:
 
     Arguments:
         duration: in the unit of all times here; shorter than the session timeout.
+
+    Attributes:
+        until: the end of the lease without further confirmations; read only.
     """
 
     def __init__(self, duration: float) -> None:
         self._duration = duration
-        self._confirmed = NEVER
+        self.until = NEVER
         self._broker_epoch = 0
 
     def registered(self, broker_epoch: int) -> None:
         """The broker has registered with this broker epoch. Earlier confirmations are void."""
         if broker_epoch != self._broker_epoch:
             self._broker_epoch = broker_epoch
-            self._confirmed = NEVER
+            self.until = NEVER
 
     def confirmed(self, broker_epoch: int, sent: float) -> None:
         """The controller has confirmed the heartbeat that was sent at `sent` with that broker epoch."""
         if broker_epoch == self._broker_epoch:
-            self._confirmed = max(self._confirmed, sent)
-
-    @property
-    def until(self) -> float:
-        """The end of the lease without further confirmations."""
-        return self._confirmed + self._duration
+            self.until = max(self.until, sent + self._duration)
 
     def valid(self, now: float, followed_at: Iterable[float] = ()) -> bool:
         """Whether a leader may act at `now`.

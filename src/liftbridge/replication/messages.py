@@ -3,6 +3,9 @@
 Each message has its leader epoch, and all except `Fence` have the session. So delayed data of an earlier
 session is recognised. `codec.py` has their encoding, which sends only changes within a session.
 
+Nobody changes a message. Those that each batch needs are not frozen, because a frozen dataclass takes five
+times as long to create.
+
 Tests: tests/replication/test_replication_codec.py.
 """
 
@@ -43,7 +46,7 @@ class LogView(Protocol):
         """(epoch, first offset that can belong to it), the oldest first."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class FetchPosition:
     """The position of a follower's log. It requests data and acknowledges received data.
 
@@ -67,7 +70,7 @@ class FetchPosition:
     leader_time: float = NEVER
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class Accepted:
     """The follower's log is a prefix of the leader's. Data follows."""
 
@@ -121,7 +124,7 @@ class Fenced:
     reason: Fence
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class Batch:
     """Describes a batch of the leader's log, without its bytes.
 
@@ -139,7 +142,7 @@ class Batch:
     size: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class Data:
     """Batches in the order of the leader's log. Without batches it is a heartbeat.
 

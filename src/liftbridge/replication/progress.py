@@ -59,9 +59,11 @@ class Progress:
 
     def outdated(self, fetch: FetchPosition) -> bool:
         """Whether the fetch position is older than a known one."""
-        known = (self.broker_epoch, self.session)
-        stated = (fetch.broker_epoch, fetch.session)
-        return stated < known or (stated == known and self.verified and fetch.next_offset < self.next_offset)
+        if fetch.broker_epoch != self.broker_epoch:
+            return fetch.broker_epoch < self.broker_epoch
+        if fetch.session != self.session:
+            return fetch.session < self.session
+        return self.verified and fetch.next_offset < self.next_offset
 
     def doubted(self, fetch: FetchPosition, now: float) -> None:
         """Its log diverges from the leader's. No part of it counts until it matches."""
@@ -72,17 +74,19 @@ class Progress:
         self._mark_offset = None
 
     def stated(self, fetch: FetchPosition, end: int, durable: bool, now: float) -> None:
-        """Its log matches the leader's, which ends at `end`."""
-        if not self.verified or self.renewed(fetch):
-            self.sent_offset, self.sent_epoch = fetch.next_offset, fetch.last_epoch
+        """Its log matches the leader's, which ends at `end`. The fetch position is not outdated."""
+        next_offset, synced_offset = fetch.next_offset, fetch.synced_offset
+        if not self.verified or fetch.session != self.session or fetch.broker_epoch != self.broker_epoch:
+            self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
+            self.verified = True
+            self.sent_offset, self.sent_epoch = next_offset, fetch.last_epoch
             self._mark_offset = None
-        self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
-        self.verified = True
-        self.next_offset = fetch.next_offset
-        self.synced_offset = min(fetch.synced_offset, fetch.next_offset)
+        self.next_offset = next_offset
+        self.synced_offset = min(next_offset, synced_offset)
         self.log_start = fetch.log_start
         self.last_fetch = now
-        self.followed_at = max(self.followed_at, fetch.leader_time)
+        if fetch.leader_time > self.followed_at:
+            self.followed_at = fetch.leader_time
         self._note_caught_up(end, self.position(durable), now)
 
     def followed(self, since: float, end: int, durable: bool) -> None:

@@ -64,8 +64,11 @@ class RawCall:
 
 def split(batch: bytes) -> list[bytes]:
     """Split length-prefixed messages."""
+    size = len(batch)
+    if size and PREFIX.unpack_from(batch)[1] == size - PREFIX_SIZE:
+        return [batch[PREFIX_SIZE:]]
     messages: list[bytes] = []
-    position, size = 0, len(batch)
+    position = 0
     while position < size:
         _, length = PREFIX.unpack_from(batch, position)
         position += PREFIX_SIZE

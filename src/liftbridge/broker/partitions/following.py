@@ -66,12 +66,13 @@ class Following(Role):
 
     def written(self) -> None:
         """Report appended batches to the leader, if they need no sync, and have them synced."""
-        assert self.fetcher is not None, f"{self._data} was sent batches and does not follow"
-        if self._data.settings.sync_policy != "always":
+        data = self._data
+        assert self.fetcher is not None, f"{data} was sent batches and does not follow"
+        if data.settings.sync_policy != "always":
             self.fetcher.progressed()
-        self._data.request_sync(self._data.log)
+        data.request_sync(data.log)
 
     def advanced(self) -> None:
         """Let subscribers read what the leader has committed."""
         if self.fetcher is not None:
-            self._data.advance(self.fetcher.high_watermark)
+            self._data.advance(self.fetcher.machine.high_watermark)

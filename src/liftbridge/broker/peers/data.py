@@ -17,12 +17,13 @@ Invariant: a leader that exceeds its credit loses the link.
 from __future__ import annotations
 
 import uuid
+from collections.abc import Callable
 from itertools import islice
 
 import trio
 
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
-from liftbridge.grpc_messages import EMPTY_MESSAGE, message_frame, message_prefix
+from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, message_frame, message_prefix
 from liftbridge.metadata.model import PartitionKey
 from liftbridge.replication import credit
 from liftbridge.replication.codec import MAX_ALIASES, CodecError, FollowerCodec, LeaderCodec
@@ -54,7 +55,12 @@ def _joined(records: list[bytes]) -> bytes:
 
 
 class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
-    """The end of the follower. `leader` is the server id of the leaders' broker."""
+    """The end of the follower.
+
+    Attributes:
+        leader: the server id of the leaders' broker.
+        on_batch: gets a batch that comes alone, instead of `on_received`. Its credit is renewed afterwards.
+    """
 
     def __init__(
         self,
@@ -67,6 +73,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         super().__init__(messages, other, turn)
         self._clock: float | None = None  # the leader's clock value, to be returned
         self.leader = other.server_id
+        self.on_batch: Callable[[PartitionKey, Data, bytes], None] | None = None
         self._own = own.server_id
         self._window = window
         self._codec = FollowerCodec(own.server_id)
@@ -79,6 +86,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._payload = 0  # their size, 0 for none
         self._due = trio.Event()
         self._writing = False  # the task sends
+        self._grant_due = False
         self._send_before_end = self.guarded(self._send_in_turn)
         # The index in `_come` of the latest message of a partition.
         self._newest: dict[PartitionKey, int] = {}
@@ -89,7 +97,8 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         """Send the fetch position of a partition. It replaces an earlier one that still waits."""
         assert fetch.broker == self._own, fetch
         self._fetches[key] = fetch
-        self._send_soon()
+        if not self.turn.before_end(self._send_before_end):
+            self._due.set()
 
     def forget(self, key: PartitionKey) -> None:
         """Stop using the link for a partition. Messages that still arrive for it are dropped."""
@@ -116,8 +125,9 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
 
     def dealt_with(self, size: int) -> None:
         """Renew the credit for batches that were appended or dropped."""
-        self._receipts.dealt_with(size)
-        self._send_soon()
+        if self._receipts.dealt_with(size):
+            self._grant_due = True
+            self._send_soon()
 
     async def receive(self) -> list[tuple[PartitionKey, ToFollower, bytes]]:
         """Return all received messages in order, at least one, with their batches. Raises LinkError when the
@@ -125,6 +135,25 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         while not (come := await super().receive()):
             pass  # all were of forgotten partitions
         return come
+
+    def _on_messages(self, messages: list[bytes]) -> bool:
+        if (
+            len(messages) == 2
+            and self.on_batch is not None
+            and self._receiving
+            and not (self._payload or self._come)
+            and self._outstanding < self._window
+            and self.lost is None
+        ):
+            description, payload = messages
+            size = len(payload)
+            found = self._codec.decode_batch(description, size)
+            if found is not None:
+                self._outstanding += size
+                self.on_batch(found[0], found[1], payload)
+                self.dealt_with(size)
+                return True
+        return super()._on_messages(messages)
 
     def _count_received(self) -> int:
         return len(self._come)
@@ -145,6 +174,9 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         little = len(self._fetches) + len(self._forgotten) <= PARTITIONS_PER_SLICE
         if self._due.is_set() or self._writing or not little or self._pipe.room < link_limits.MAX_RECORDS:
             self._due.set()
+        elif len(self._fetches) == 1 and not (self._forgotten or self._grant_due) and self._clock is None:
+            record = self._codec.fetch(*self._fetches.popitem())
+            self._pipe.send_at_once(PREFIX.pack(0, len(record)) + record)
         elif records := self._records(idle=False):
             self._pipe.send_at_once(_joined(records))
 
@@ -169,6 +201,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         if self._fetches:
             self._due.set()  # send the others next
         granted = self._receipts.grant(idle=idle or bool(records))
+        self._grant_due = False
         if granted:
             self._outstanding -= granted
             records.append(codec.grant(granted))
@@ -239,6 +272,7 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         turns: the credit, and the partition that may send next. Renewed credit is added when it arrives.
         followed_at: the latest time, on Trio's clock here, at which the other broker had followed all the
             partitions that it has declared. NEVER for none.
+        on_position: gets a fetch position that comes alone, instead of `on_received`.
     """
 
     def __init__(
@@ -253,6 +287,7 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         """`level` is the common protocol level."""
         super().__init__(messages, other, turn)
         self.followed_at = NEVER
+        self.on_position: Callable[[PartitionKey, FetchPosition], None] | None = None
         self._sends_clock = level >= 1
         self._sent_clock = NEVER
         self.broker = other.server_id
@@ -267,6 +302,20 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         self._due = trio.Event()
         self._sending = trio.Lock()
         self._in_a_row = 0  # bytes sent since other tasks could run
+
+    def _on_messages(self, messages: list[bytes]) -> bool:
+        if (
+            len(messages) == 1
+            and self.on_position is not None
+            and self._receiving
+            and not (self._news or self._forgotten)
+            and self.lost is None
+        ):
+            found = self._codec.decode_move(messages[0])
+            if found is not None:
+                self.on_position(*found)
+                return True
+        return super()._on_messages(messages)
 
     def _has_received(self) -> bool:
         return self._news
@@ -300,6 +349,28 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
             and not self._sending.locked()
             and self._pipe.room >= 2 * link_limits.INLINE_BYTES  # the descriptions are shorter than batches
         )
+
+    def reserve(self, size: int) -> bool:
+        """Use credit for a small batch that needs no turn, because nothing else waits. If this returns True,
+        the caller calls `send_batch`."""
+        return (
+            not self._answers
+            and not self._sending.locked()
+            and self._pipe.room >= size + link_limits.MAX_RECORDS
+            and self.turns.take(size)
+        )
+
+    def send_batch(self, key: PartitionKey, data: Data | None, payload: bytes) -> None:
+        """Send a batch for which `reserve` has returned True. Without `data` the credit is restored."""
+        size = len(payload)
+        described = b"" if data is None else self._codec.data(key, data)
+        if not described:
+            self.turns.grant(size)
+            return
+        self._on_way += size
+        pack = PREFIX.pack
+        sent = self._pipe.send_at_once(b"".join((pack(0, len(described)), described, pack(0, size), payload)))
+        assert sent, "there was room"
 
     def send_data_at_once(self, key: PartitionKey, data: Data, payload: bytes) -> None:
         """Do as `send_data` does, without waiting; `takes` has returned True."""

@@ -44,8 +44,8 @@ class DataLink(Link, Generic[Received]):
         super().__init__(messages, other)
         self.turn = turn
         self.on_received: Callable[[list[Received]], None] | None = None
-        self._arrived = trio.Event()  # not set while `receive` waits for it
-        self._arrived.set()
+        self._arrived = trio.Event()
+        self._receiving = False  # `receive` waits, and was not woken
 
     async def run(self, work: Callable[[], Awaitable[None]] | None = None) -> None:
         self._pipe.set_on_messages(self._on_messages)
@@ -56,7 +56,11 @@ class DataLink(Link, Generic[Received]):
         while not self._has_received():
             self._check_open()
             self._arrived = trio.Event()
-            await self._arrived.wait()
+            self._receiving = True
+            try:
+                await self._arrived.wait()
+            finally:
+                self._receiving = False
         return self._take_received()
 
     def guarded(self, call: Callable[[], None]) -> Callable[[], None]:
@@ -72,6 +76,10 @@ class DataLink(Link, Generic[Received]):
         return guard
 
     def _ended(self) -> None:
+        self._wake()
+
+    def _wake(self) -> None:
+        self._receiving = False
         self._arrived.set()
 
     async def _read(self) -> None:
@@ -81,7 +89,7 @@ class DataLink(Link, Generic[Received]):
                 if len(message) >= link_limits.MAX_RECORDS // 2:
                     await trio.lowlevel.checkpoint()
             if self._has_received():
-                self._arrived.set()
+                self._wake()
 
     def _on_messages(self, messages: list[bytes]) -> bool:
         """Handle messages in the turn that has read them. Returns False to leave them to `_read`."""
@@ -96,10 +104,10 @@ class DataLink(Link, Generic[Received]):
         if self._has_received():
             if (
                 self.on_received is None
-                or self._arrived.is_set()
+                or not self._receiving
                 or self._count_received() > PARTITIONS_PER_SLICE
             ):
-                self._arrived.set()
+                self._wake()
             else:
                 self.on_received(self._take_received())
         return True

@@ -4,6 +4,9 @@ What a read causes is handled and sent in the turn of that read, as on the socke
 (docs/fast-path.md). The tasks of the client's connection do the rest: they read and write through TLS, and
 send what the socket does not take at once.
 
+Mostly a read brings one DATA frame with a batch and its description. `LinkCall` takes these two messages
+from the frame, without the buffers that other frames need.
+
 Invariant: the socket leaves the poller, and turns write to it no more, before it is closed.
 
 Tests: tests/broker/peers/test_peers_data.py.
@@ -12,19 +15,29 @@ Tests: tests/broker/peers/test_peers_data.py.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+import struct
+from collections.abc import Callable, Mapping
 
 import anyio
 import anyio.abc
+import trio
 
+from liftbridge import http2
 from liftbridge._wire import Outgoing
-from liftbridge.client.connection import Connection
+from liftbridge.client.connection import NO_METADATA, Call, Connection
 from liftbridge.client.options import Options
+from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.poller import read_ready
 from liftbridge.sockets import Turn
 
 _READ_SIZE = 64 * 1024
 _FULL_READ_SIZE = 256 * 1024  # after a read that was full
+_WORTH_AN_UPDATE = 1024 * 1024  # of the connection's window
+_FRAME_HEADER = 9
+# A frame's length and kind, its flags and its call; then the prefix of its first message.
+_FRAME_AND_PREFIX = struct.Struct(">IBIBI")
+_DATA_HEADER = struct.Struct(">IBI")
+_FIRST_MESSAGE = _FRAME_AND_PREFIX.size
 
 
 class _Writer(Outgoing):
@@ -39,6 +52,48 @@ class _Writer(Outgoing):
         self._send_later(data)
 
 
+class LinkCall(Call):
+    """The only call of a `LinkConnection`, with short ways for small frames."""
+
+    __slots__ = ()
+    _connection: LinkConnection
+
+    def take_pair(self, received: bytes) -> int:
+        """Give `on_messages` the content of a read, if it is one plain DATA frame of this call with two whole
+        messages. Returns the size of its payload; 0 if nothing has happened."""
+        size = len(received)
+        if not _FIRST_MESSAGE < size <= http2.DEFAULT_FRAME_SIZE or not self._needed or self._inbound:
+            return 0
+        length_and_kind, flags, call_id, compressed, length = _FRAME_AND_PREFIX.unpack_from(received)
+        payload, second = size - _FRAME_HEADER, _FIRST_MESSAGE + length + PREFIX_SIZE
+        if (
+            length_and_kind != payload << 8 | http2.DATA
+            or flags
+            or compressed
+            or call_id != self.id
+            or second > size
+            or PREFIX.unpack_from(received, second - PREFIX_SIZE) != (0, size - second)
+            or self.on_messages is None
+            or self._finished
+            or not self.on_messages([received[_FIRST_MESSAGE : second - PREFIX_SIZE], received[second:]])
+        ):
+            return 0
+        self._give_back(payload)
+        return payload
+
+    def send_at_once(self, data: bytes) -> bool:
+        """See `Call`."""
+        connection, size = self._connection, len(data)
+        if size > http2.DEFAULT_FRAME_SIZE:  # every server takes a frame of this size
+            return super().send_at_once(data)
+        if size > self.room:
+            return False
+        self.send_window -= size
+        connection.send_window -= size
+        connection.writer.write(_DATA_HEADER.pack(size << 8 | http2.DATA, 0, self.id) + data)
+        return True
+
+
 class LinkConnection(Connection):
     """A connection to another server; the arguments are those of `Connection`, and the readers' turns."""
 
@@ -51,24 +106,51 @@ class LinkConnection(Connection):
         if isinstance(transport, anyio.abc.SocketStream):
             self._fd = transport.extra(anyio.abc.SocketAttribute.raw_socket).fileno()  # noqa: S610  # not Django
         self._read_size = _READ_SIZE
-        self._writer = _Writer(turn, super().write)
-        self._writer.begin(self._fd)
+        self.writer = _Writer(turn, super().write)
+        self.writer.begin(self._fd)
+        self._call: LinkCall | None = None
+
+    async def call(
+        self,
+        method: str,
+        timeout: float | None = None,  # noqa: ASYNC109  # the server is told
+        metadata: Mapping[str, str] = NO_METADATA,
+    ) -> Call:
+        """Open the call of the link. See `Connection`."""
+        opened = await super().call(method, timeout, metadata)
+        self._call = self._calls[opened.id] = LinkCall(self, opened.id, method, opened.send_window)
+        return self._call
+
+    def _take(self, received: bytes) -> None:
+        call = self._call
+        if call is None or self._block is not None or self._frames.pending:
+            size = 0
+        else:
+            size = call.take_pair(received)
+        if not size:
+            super()._take(received)
+            return
+        self.last_received = trio.current_time()
+        self._window_owed += size
+        if self._window_owed >= _WORTH_AN_UPDATE:
+            self.write(http2.window_update(0, self._window_owed))
+            self._window_owed = 0
 
     def write(self, frames: bytes) -> None:
         """Append complete frames to what is sent."""
-        self._writer.write(frames)
+        self.writer.write(frames)
 
     def send_room(self) -> int:
         """How many bytes of DATA may be written now."""
-        return min(self.send_window, self.options.write_buffer - self._writer.size)
+        return min(self.send_window, self.options.write_buffer - self.writer.size)
 
     def _note_sent(self, size: int) -> None:
-        self._writer.queued -= size
+        self.writer.queued -= size
         super()._note_sent(size)
 
     def close(self, reason: str) -> None:
         super().close(reason)
-        self._writer.end()
+        self.writer.end()
 
     async def _receive(self) -> None:
         if self._fd >= 0:

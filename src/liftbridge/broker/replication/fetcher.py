@@ -24,7 +24,7 @@ from liftbridge.log import LogError, ReceivedBatches
 from liftbridge.metadata.model import Partition as PartitionModel
 from liftbridge.replication.follower import Append, Damaged, Follower, Refetch, Restart, Truncate, Wait
 from liftbridge.replication.leader_progress import LeaderProgress
-from liftbridge.replication.messages import Data, FetchPosition, ToFollower
+from liftbridge.replication.messages import Data, ToFollower
 
 if TYPE_CHECKING:
     from liftbridge.broker.replication.replicator import Replicator
@@ -68,11 +68,6 @@ class Fetcher:
         self._over = False
         self._idle: trio.Event | None = None  # set at the end of a truncation; None without one
         self._rejected = False  # data of the leader, at least once
-
-    @property
-    def high_watermark(self) -> int:
-        """The last committed offset in this log."""
-        return self.machine.high_watermark
 
     def follows(self, model: PartitionModel) -> bool:
         """Whether this fetcher continues with the given metadata."""
@@ -123,13 +118,13 @@ class Fetcher:
 
     def progressed(self) -> None:
         """Report appended or synced messages to the leader."""
-        self._send_position(self.machine.progress())
+        fetch = self.machine.progress()
+        if fetch is not None and self.link is not None and not self._over:
+            self.link.send(self.key, fetch)
 
     def send_position(self) -> None:
         """Report the position to the leader, even without progress."""
-        self._send_position(self.machine.position())
-
-    def _send_position(self, fetch: FetchPosition | None) -> None:
+        fetch = self.machine.position()
         if fetch is not None and self.link is not None and not self._over:
             self.link.send(self.key, fetch)
 
@@ -233,7 +228,11 @@ class Fetcher:
 
 def _received(message: Data, payload: bytes) -> ReceivedBatches:
     """Return the batches in a message. Raises ValueError if they are not those that were announced."""
-    received = ReceivedBatches(payload, message.batches[0].first)
-    if list(received) != [(each.first, each.next_offset, each.epoch, each.size) for each in message.batches]:
+    batches = message.batches
+    received = ReceivedBatches(payload, batches[0].first)
+    if received.number != len(batches):
         raise ValueError("the batches are not those that were announced")
+    for number, each in enumerate(batches):
+        if received[number] != (each.first, each.next_offset, each.epoch, each.size):
+            raise ValueError("the batches are not those that were announced")
     return received

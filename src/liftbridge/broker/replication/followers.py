@@ -4,6 +4,9 @@ The leader answers a fetch position with batches of its log, which it reads from
 stored. The protocol core decides what a follower needs, how far the partition is committed
 (`replication/leader.py`), and who is in the ISR (`replication/isr.py`). Changes of the ISR are proposed here.
 
+A small batch that comes alone is read once, and goes to all followers that have everything before it when the
+turn ends. It needs no turn on their links, because nothing else waits there.
+
 Tests: tests/broker/replication/test_replicator.py.
 """
 
@@ -12,15 +15,17 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 
 import trio
 
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.peers import LeadLink
-from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
-from liftbridge.log import CorruptBatchError, LogClosedError, LogError
+from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogError, ReceivedBatches
 from liftbridge.metadata.brokers import BrokerState
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.model import Partition as PartitionModel
@@ -46,7 +51,7 @@ from liftbridge.sockets import Turn
 CHANGES_AT_ONCE = 128
 # How often leaders check their ISR if nothing has happened.
 LOOK_SECONDS = 0.5
-# The minimum interval of messages that only have a new high watermark.
+# For how long a new high watermark waits for a batch that takes it along.
 COMMIT_SECONDS = 0.005
 # The pause before a leader asks again whether offsets were repaired that no replica had.
 LOST_SECONDS = 5.0
@@ -57,7 +62,7 @@ logger = logging.getLogger("liftbridge.replication")
 
 
 class FollowerLink:
-    """The link to a broker that follows partitions of this one, and the sessions of these partitions.
+    """The link to a broker that follows partitions of this one.
 
     Only one sends on a link: its task, or a turn while the task waits for `wake`.
 
@@ -75,38 +80,25 @@ class FollowerLink:
         self._send_in_turn = send_in_turn
         self.held_back: dict[PartitionKey, None] = {}
         self.early_fetches: dict[PartitionKey, FetchPosition] = {}
-        self._sessions: dict[PartitionKey, int] = {}  # the newest that was answered
-        self._reported: dict[PartitionKey, tuple[int, int]] = {}  # high watermark and log start
 
     def send_soon(self) -> None:
         """Send what is offered, before the turn ends or by the task of the link."""
         if not self.link.turn.before_end(self._send_in_turn):
             self.wake.set()
 
-    def session(self, key: PartitionKey) -> int | None:
-        """Return the session of a partition, if it has one."""
-        return self._sessions.get(key)
 
-    def begins_session(self, key: PartitionKey, fetch: FetchPosition) -> bool:
-        """Whether this is the first fetch position of its session."""
-        begins = self._sessions.get(key) != fetch.session
-        if begins:
-            self._sessions[key] = fetch.session
-            self._reported.pop(key, None)
-        return begins
+@dataclass(slots=True)
+class _Session:
+    """The newest session of a partition on a link that was answered.
 
-    def needs_update(self, key: PartitionKey, data: Data) -> bool:
-        """Whether the high watermark or log start in a message is new for the follower."""
-        update = data.high_watermark, data.log_start
-        if self._reported.get(key) == update:
-            return False
-        self._reported[key] = update
-        return True
+    Attributes:
+        key: the partition, as the link has it. Its dicts find the same object sooner than an equal one.
+        told: the high watermark and the log start that were sent last.
+    """
 
-    def forget(self, key: PartitionKey) -> None:
-        """Forget the session of a partition."""
-        self._sessions.pop(key, None)
-        self._reported.pop(key, None)
+    key: PartitionKey
+    number: int
+    told: tuple[int, int] | None = None
 
 
 class LedPartitions:
@@ -136,13 +128,15 @@ class LedPartitions:
         self.links: dict[LeadLink, FollowerLink] = {}
         self._controller = controller
         self._max_lag = max_lag
-        self._turn = turn
+        self.turn = turn
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
-        self._awaiting_lease: dict[PartitionKey, Followers] = {}  # whose acks may wait for one
-        self._committed: dict[PartitionKey, Followers] = {}  # whose followers are to be told of it
-        self._committed_soon = trio.Event()
-        self._committed_sent = -math.inf  # when followers were last told
+        self._awaiting_lease: dict[Followers, None] = {}  # whose acks may wait for one
+        # Since when a new high watermark has not been sent, the oldest first.
+        self.untold: dict[Followers, float] = {}
+        self._committed_soon: trio.Event | None = None  # while the task waits for `untold`
+        self._committed_at = -math.inf  # the last commit of any partition
+        self._committed_sent = -math.inf  # when followers were last told at once
 
     def begin(self, partition: ReplicaLog) -> Followers:
         """Start to lead a partition. Its log must contain the start of the leader epoch."""
@@ -166,53 +160,69 @@ class LedPartitions:
         if self.partitions.get(followers.key) is followers:
             del self.partitions[followers.key]
             self._isr_to_check.pop(followers.key, None)
-            self._awaiting_lease.pop(followers.key, None)
-            self._committed.pop(followers.key, None)
+            self._awaiting_lease.pop(followers, None)
+            self.untold.pop(followers, None)
             continued = followers.partition.model.leader_epoch == followers.machine.epoch
             for link, follower in self.links.items():
                 link.forget(followers.key)
-                session = follower.session(followers.key)
-                follower.forget(followers.key)
+                session = followers.end_session(follower)
                 if session is not None and continued:
                     # A pause or resume opens the log again in this epoch. The follower may be there first.
                     link.send(followers.key, Fenced(followers.machine.epoch, session, Fence.OLD_SESSION))
+
+    def lost(self, follower: FollowerLink) -> None:
+        """Remove a link, and its sessions."""
+        del self.links[follower.link]
+        for followers in self.partitions.values():
+            followers.end_session(follower)
 
     def broker_epochs(self) -> Mapping[str, int]:
         """Return the broker epochs of the brokers that may join an ISR."""
         brokers = self._controller.state.brokers.values()
         return {broker.id: broker.epoch for broker in brokers if broker.state is BrokerState.ACTIVE}
 
-    def tell_committed(self, followers: Followers) -> None:
-        """Have the followers told of a new high watermark: now, or soon if they were told a moment ago. The
-        next batch may tell them before."""
-        now = trio.current_time()
-        if now >= self._committed_sent + COMMIT_SECONDS:
+    def tell_committed(self, followers: Followers, now: float) -> None:
+        """Have the followers told of a new high watermark: at once after a pause, otherwise with the next
+        batch or within COMMIT_SECONDS."""
+        before = followers.committed_at
+        followers.committed_at = self._committed_at = now
+        if now - before >= COMMIT_SECONDS and now - self._committed_sent >= COMMIT_SECONDS:
             self._committed_sent = now
             followers.offer()
-        else:
-            self._committed[followers.key] = followers
+            return
+        self.untold.setdefault(followers, now)
+        if self._committed_soon is not None:
             self._committed_soon.set()
+            self._committed_soon = None
 
     async def tell_all_committed(self) -> None:
+        """Send the high watermarks that no batch has taken along."""
         while True:
-            await self._committed_soon.wait()
-            await trio.sleep_until(self._committed_sent + COMMIT_SECONDS)
-            self._committed_soon = trio.Event()
-            self._committed_sent = trio.current_time()
-            committed, self._committed = list(self._committed.values()), {}
-            for first in range(0, len(committed), PARTITIONS_PER_SLICE):
-                with self._turn:
-                    for followers in committed[first : first + PARTITIONS_PER_SLICE]:
-                        followers.offer()
+            # While commits follow each other, a timer costs less than being woken by each.
+            if not self.untold and trio.current_time() >= self._committed_at + COMMIT_SECONDS:
+                self._committed_soon = trio.Event()
+                await self._committed_soon.wait()
+            await trio.sleep_until(next(iter(self.untold.values()), trio.current_time()) + COMMIT_SECONDS)
+            await self._tell(trio.current_time() - COMMIT_SECONDS / 2)
+
+    async def _tell(self, until: float) -> None:
+        """Send the high watermarks that have waited since `until`, or longer."""
+        due = list(takewhile(lambda followers: self.untold[followers] <= until, self.untold))
+        for first in range(0, len(due), PARTITIONS_PER_SLICE):
+            if first:
                 await trio.lowlevel.checkpoint()
+            with self.turn:
+                for followers in due[first : first + PARTITIONS_PER_SLICE]:
+                    if self.untold.pop(followers, None) is not None:
+                        followers.offer()
 
     def await_lease(self, followers: Followers) -> None:
         """Check the acks of a partition later, which wait for a lease."""
-        self._awaiting_lease[followers.key] = followers
+        self._awaiting_lease[followers] = None
 
-    def lacks_lease(self, followers: Followers) -> bool:
+    def lacks_lease(self, followers: Followers, now: float) -> bool:
         """Whether acks of a partition depend on its followers, or still wait because they did."""
-        return trio.current_time() >= self.lease.until or followers.key in self._awaiting_lease
+        return now >= self.lease.until or followers in self._awaiting_lease
 
     def check_isr(self, followers: Followers) -> None:
         """Check soon whether the ISR of a partition has to change."""
@@ -250,7 +260,7 @@ class LedPartitions:
     def _retry_acks(self) -> None:
         """Send acks that have waited for a lease, if they may be sent now."""
         unleased, self._awaiting_lease = self._awaiting_lease, {}
-        for followers in unleased.values():
+        for followers in unleased:
             if not followers.machine.retired:
                 with isolated(followers.partition):
                     followers.partition.role.advanced()
@@ -282,15 +292,17 @@ class LedPartitions:
 
 
 class Followers:
-    """The followers of one partition, in one leader epoch."""
+    """The followers of one partition, in one leader epoch. `committed_at` is the time of the last commit."""
 
-    __slots__ = ("_led", "_repairing", "key", "machine", "partition")
+    __slots__ = ("_led", "_repairing", "_sessions", "committed_at", "key", "machine", "partition")
 
     def __init__(self, led: LedPartitions, partition: ReplicaLog, machine: Leader) -> None:
         self._led = led
         self.partition = partition
         self.machine = machine
         self.key = key_of(partition)
+        self.committed_at = -math.inf
+        self._sessions: dict[FollowerLink, _Session] = {}
         self._repairing = False
 
     @property
@@ -300,74 +312,119 @@ class Followers:
 
     def appended(self, size: int) -> None:
         """Offer `size` appended bytes to the followers, which need not wait for the sync of this disk."""
-        self.offer(much=size > MOST_IN_TURN)
+        if size > MOST_IN_TURN or not self._led.turn.before_end(self._send_appended):
+            self.offer(much=size > MOST_IN_TURN)
+
+    def _send_appended(self) -> None:
+        """Send the last batch to the followers that need only this one, and offer it to the others."""
+        if self.machine.retired:
+            return
+        try:
+            self._send_last_batch()
+        except Exception as error:
+            contain(self.partition, error)
+
+    def _send_last_batch(self) -> None:
+        machine = self.machine
+        last = _last_batch(self.partition.log)
+        if last is None:
+            self.offer()
+            return
+        batch, payload = last
+        in_sync = machine.isr.committed  # the others have a rate
+        for follower, session in self._sessions.items():
+            link = follower.link
+            progress = machine.followers.get(link.broker)
+            if progress is None:
+                continue
+            if (
+                progress.sent_offset == batch.first
+                and progress.sent_epoch == batch.epoch
+                and link.broker in in_sync
+                and link.reserve(batch.size)
+            ):
+                data = machine.data(link.broker, session.number, (batch,))
+                link.send_batch(session.key, data, payload)
+                if data is not None:
+                    session.told = data.high_watermark, data.log_start
+            else:
+                link.turns.offer(self.key)
+                follower.send_soon()
+        self._led.untold.pop(self, None)
 
     def offer(self, *, much: bool = False) -> None:
         """Schedule the partition on the links of all its followers. `much` is for the tasks of the links."""
-        for follower in self._led.links.values():
-            if follower.link.broker in self.machine.followers:
-                follower.link.turns.offer(self.key)
-                if much:
-                    follower.wake.set()
-                else:
-                    follower.send_soon()
+        self._led.untold.pop(self, None)
+        for follower in self._sessions:
+            follower.link.turns.offer(self.key)
+            if much:
+                follower.wake.set()
+            else:
+                follower.send_soon()
+
+    def end_session(self, follower: FollowerLink) -> int | None:
+        """Forget the session on a link. Returns its number, if there is one."""
+        session = self._sessions.pop(follower, None)
+        return None if session is None else session.number
 
     def begins_anew(self) -> None:
         """The empty log begins at another offset now. Let the followers begin there before they report."""
-        for link, follower in self._led.links.items():
-            session = follower.session(self.key)
-            if session is not None:
-                link.send(self.key, BeginAt(self.machine.epoch, session, self.partition.log.start_offset))
+        start = self.partition.log.start_offset
+        for follower, session in self._sessions.items():
+            follower.link.send(self.key, BeginAt(self.machine.epoch, session.number, start))
 
     def note_followers(self) -> None:
         """Record which followers have live links."""
-        for link, follower in self._led.links.items():
-            session = follower.session(self.key)
-            if session is not None:
-                self.machine.followed(link.broker, session, link.followed_at)
+        for follower, session in self._sessions.items():
+            self.machine.followed(follower.link.broker, session.number, follower.link.followed_at)
 
     def commit(self) -> AckLimits:
         """Count own appends and syncs. Returns the offsets up to which acks may be sent."""
-        before = self.machine.high_watermark
-        self.machine.commit()
-        if self.machine.high_watermark != before:
-            self._led.tell_committed(self)
-        now, lease = trio.current_time(), self._led.lease
-        if now >= lease.until:
+        machine, led, now = self.machine, self._led, trio.current_time()
+        before = machine.high_watermark
+        if machine.commit() != before:
+            led.tell_committed(self, now)
+        if now >= led.lease.until:
             # Acks depend on which followers are connected.
             self.note_followers()
             if self.partition.role.acks_wait:
-                self._led.await_lease(self)
-        return self.machine.acks(lease, now)
+                led.await_lease(self)
+        return machine.acks(led.lease, now)
 
     def metadata(self, model: PartitionModel) -> None:
         """Apply changed metadata. This broker is still the leader."""
-        before = self.machine.high_watermark
-        self.machine.metadata(model, self._led.broker_epochs(), trio.current_time())
+        before, now = self.machine.high_watermark, trio.current_time()
+        self.machine.metadata(model, self._led.broker_epochs(), now)
         self._led.check_isr(self)
-        self._moved(before)
+        self._moved(before, now)
 
-    def handle_fetch(self, fetch: FetchPosition, follower: FollowerLink) -> None:
-        before = self.machine.high_watermark
-        answer = self.machine.handle_fetch(fetch, trio.current_time())
-        begins = follower.begins_session(self.key, fetch)
+    def handle_fetch(self, key: PartitionKey, fetch: FetchPosition, follower: FollowerLink) -> None:
+        """Handle a fetch position, which has come on a link with this key."""
+        machine, now = self.machine, trio.current_time()
+        before = machine.high_watermark
+        answer = machine.handle_fetch(fetch, now)
+        session = self._sessions.get(follower)
+        begins = session is None or session.number != fetch.session
+        if begins:
+            self._sessions[follower] = _Session(key, fetch.session)
         if begins or not isinstance(answer, Accepted):
-            follower.link.send(self.key, answer)
+            follower.link.send(key, answer)
         if isinstance(answer, Accepted):
-            if begins or self._has_more(follower.link):
+            if begins or machine.has_more(fetch.broker):
                 follower.link.turns.offer(self.key)
                 follower.send_soon()
             self._led.check_isr(self)
-            self._moved(before)
+            self._moved(before, now)
 
-    def _moved(self, before: int) -> None:
+    def _moved(self, before: int, now: float) -> None:
         """React to a high watermark that may have moved, and to acks that may now be sent."""
-        if self.machine.high_watermark != before:
-            self._led.tell_committed(self)
-        if self.machine.high_watermark > self.partition.high_watermark or (
-            self.partition.role.acks_wait and self._led.lacks_lease(self)
+        high_watermark, partition = self.machine.high_watermark, self.partition
+        if high_watermark != before:
+            self._led.tell_committed(self, now)
+        if high_watermark > partition.high_watermark or (
+            self._led.lacks_lease(self, now) and partition.role.acks_wait
         ):
-            self.partition.role.advanced()
+            partition.role.advanced()
 
     async def send(self, follower: FollowerLink, size: int) -> tuple[int, bool]:
         """Send the next batches to a follower, in its turn. Returns their size, and whether more follow."""
@@ -384,9 +441,9 @@ class Followers:
             return self._unreadable(place.next_offset, error)
         data = self._data(follower, place, described)
         if data is None:
-            return 0, self._has_more(follower.link)
+            return 0, self.machine.has_more(follower.link.broker)
         await follower.link.send_data(self.key, data, payload)
-        return len(payload), self._has_more(follower.link)
+        return len(payload), self.machine.has_more(follower.link.broker)
 
     def send_at_once(self, follower: FollowerLink, size: int) -> tuple[int, bool] | None:
         """Do as `send` does, without waiting. Returns None if that is not possible."""
@@ -405,14 +462,14 @@ class Followers:
             return None
         data = self._data(follower, place, described)
         if data is None:
-            return 0, self._has_more(follower.link)
+            return 0, self.machine.has_more(follower.link.broker)
         follower.link.send_data_at_once(self.key, data, payload)
-        return len(payload), self._has_more(follower.link)
+        return len(payload), self.machine.has_more(follower.link.broker)
 
     def _place(self, follower: FollowerLink) -> SendFrom | None:
         """Return where the next batches for a follower begin. None without a session on this link."""
-        place = self.machine.send_from(follower.link.broker)
-        return None if place is None or follower.session(self.key) != place.session else place
+        place, session = self.machine.send_from(follower.link.broker), self._sessions.get(follower)
+        return None if place is None or session is None or session.number != place.session else place
 
     def _data(
         self, follower: FollowerLink, place: SendFrom, described: list[tuple[int, int, int, int]]
@@ -420,13 +477,14 @@ class Followers:
         """Return the message with these batches, which count as sent. None if the session has ended, or if
         the follower knows everything."""
         data = self.machine.data(follower.link.broker, place.session, [Batch(*each) for each in described])
-        if data is None or not (follower.needs_update(self.key, data) or described):
+        if data is None:
             return None
+        session, told = self._sessions.get(follower), (data.high_watermark, data.log_start)
+        if session is not None:
+            if session.told == told and not described:
+                return None
+            session.told = told
         return data
-
-    def _has_more(self, link: LeadLink) -> bool:
-        following = self.machine.send_from(link.broker)
-        return following is not None and following.next_offset < self.partition.log.next_offset
 
     def _unreadable(self, offset: int, error: Exception) -> tuple[int, bool]:
         """Handle a log that cannot be read where a follower continues."""
@@ -451,3 +509,21 @@ class Followers:
     def end(self) -> None:
         self.machine.retire()
         self._led.forget(self)
+
+
+def _last_batch(log: Log) -> tuple[Batch, bytes] | None:
+    """Return the batch that was just appended, from the page cache. None leaves it to `read_batches`, which
+    also decrypts, and handles errors."""
+    active = log.segments.active
+    position = active.last_position
+    size = active.end - position
+    if not position or size > MOST_IN_TURN or active.fd < 0 or log.options.encryption:
+        return None
+    try:
+        payload = active.read(position, size)
+        first = ReceivedBatches(payload, 0).base_offset(0) if len(payload) == size else -1
+    except (OSError, ValueError):
+        return None
+    if not 0 <= first < active.next_offset:
+        return None
+    return Batch(first, active.next_offset, active.last_epoch, size), payload

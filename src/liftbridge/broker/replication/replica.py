@@ -113,8 +113,13 @@ class isolated:  # noqa: N801 (used like a function; a generator takes four time
         pass
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> bool:
-        if not isinstance(error, Exception) or isinstance(error, LinkError):
-            return False
-        logger.error("%s has failed", self._partition, exc_info=error)
-        self._partition.fail(f"replication has failed: {type(error).__name__}: {error}")
-        return True
+        return isinstance(error, Exception) and contain(self._partition, error)
+
+
+def contain(partition: ReplicaLog, error: Exception) -> bool:
+    """Take a partition offline after a defect. Returns False if the error concerns a link instead."""
+    if isinstance(error, LinkError):
+        return False
+    logger.error("%s has failed", partition, exc_info=error)
+    partition.fail(f"replication has failed: {type(error).__name__}: {error}")
+    return True

@@ -36,7 +36,7 @@ from liftbridge.broker.peers import FollowLink, LeadLink, Peers
 from liftbridge.broker.replication.fetcher import Fetcher
 from liftbridge.broker.replication.fill_rate import FillRate
 from liftbridge.broker.replication.followers import FollowerLink, Followers, LedPartitions
-from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.metadata.broker_operations import BrokerOperation, WithdrawReplicas
 from liftbridge.metadata.errors import MetadataError
@@ -46,7 +46,7 @@ from liftbridge.metadata.operations import Operation
 from liftbridge.metadata.state import Outcome
 from liftbridge.replication.follower import Follower, sessions_of
 from liftbridge.replication.lease import Lease
-from liftbridge.replication.messages import Fence, Fenced, FetchPosition, ToFollower
+from liftbridge.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
 
 # The maximum size that a partition sends per turn. A larger batch is sent alone.
 READ_BYTES = 256 * 1024
@@ -66,6 +66,16 @@ class _Upstream:
         self.fetchers: dict[PartitionKey, Fetcher] = {}
         self.link: FollowLink | None = None
         self.scope = trio.CancelScope()
+
+    def receive_batch(self, key: PartitionKey, data: Data, payload: bytes) -> None:
+        """Handle a batch that has come alone."""
+        fetcher = self.fetchers.get(key)
+        if fetcher is not None:
+            try:
+                fetcher.receive(data, payload)
+            except Exception as error:
+                if not contain(fetcher.partition, error):
+                    raise
 
 
 class Replicator:
@@ -193,13 +203,14 @@ class Replicator:
                 with isolated(fetcher.partition):
                     fetcher.connected(link)
             link.on_received = partial(self._receive, upstream, link)
+            link.on_batch = upstream.receive_batch
             while True:
                 received = await link.receive()
                 for first in range(0, len(received), PARTITIONS_PER_SLICE):
                     self._receive(upstream, link, received[first : first + PARTITIONS_PER_SLICE])
                     await trio.lowlevel.checkpoint()
         finally:
-            upstream.link = link.on_received = None
+            upstream.link = link.on_received = link.on_batch = None
             for fetcher in upstream.fetchers.values():
                 fetcher.connected(None)
 
@@ -227,6 +238,7 @@ class Replicator:
         follower = FollowerLink(link, link.guarded(partial(self._send_in_turn, link)))
         self._led.links[link] = follower
         link.on_received = partial(self._handle_fetches, link)
+        link.on_position = partial(self._handle_fetch, follower)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._send, follower)
@@ -237,13 +249,14 @@ class Replicator:
                         await trio.lowlevel.checkpoint()
                         self._handle_fetches(link, fetches[first : first + PARTITIONS_PER_SLICE])
         finally:
-            link.on_received = None
-            del self._led.links[link]
+            link.on_received = link.on_position = None
+            self._led.lost(follower)
 
     def _handle_fetches(self, link: LeadLink, fetches: list[tuple[PartitionKey, FetchPosition]]) -> None:
         follower = self._led.links[link]
         for key in link.take_forgotten():
-            follower.forget(key)
+            if (followers := self._led.partitions.get(key)) is not None:
+                followers.end_session(follower)
             follower.early_fetches.pop(key, None)
         for key, fetch in fetches:
             self._handle_fetch(follower, key, fetch)
@@ -253,8 +266,11 @@ class Replicator:
     def _handle_fetch(self, follower: FollowerLink, key: PartitionKey, fetch: FetchPosition) -> None:
         followers = self._led.partitions.get(key)
         if followers is not None and fetch.leader_epoch <= followers.machine.epoch:
-            with isolated(followers.partition):
-                followers.handle_fetch(fetch, follower)
+            try:
+                followers.handle_fetch(key, fetch, follower)
+            except Exception as error:
+                if not contain(followers.partition, error):
+                    raise
             return
         stream = self._controller.state.stream_by_id(key[0])
         epoch = 0
