@@ -12,6 +12,7 @@ The parts are in files of their own, which are included below:
 * `AckQueue` keeps encoded acks until they may be sent.
 * `put_answer` encodes acks for publishers that were written for JetStream.
 * `PublishCall` and `AckRouter` convert publish requests to NATS messages, and acks to publish responses.
+* `DirectPath` lets a leader store such requests without NATS, and `CopyQueue` has their copies for NATS.
 * `Rounds` calls the readers of sockets. `Turn` and `Outgoing` send what they have caused.
 * `RequestReader` reads the HTTP/2 frames of clients, `CallStream` answers, and `data_frames` encodes DATA frames.
 
@@ -27,6 +28,7 @@ length, flags, type, and a CRC-32C if flag bit 0 is set.
 """
 
 import os
+import time
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
@@ -95,6 +97,7 @@ include "native/wire_turn.pxi"
 include "native/wire_poll.pxi"
 include "native/wire_ttl.pxi"
 include "native/wire_numbered.pxi"
+include "native/wire_direct.pxi"
 include "native/wire_envelope.pxi"
 include "native/wire_nats_headers.pxi"
 include "native/wire_jetstream.pxi"

@@ -39,6 +39,8 @@ COMPARISON_LEVEL = 2
 PAUSED_REPLICATION_LEVEL = 4
 # From this level on, logs may have the numbers of producers.
 NUMBERS_LEVEL = 4
+# From this level on, leaders drop the copies of messages that a leader has stored directly.
+MARKS_LEVEL = 4
 
 # Every version supports the operations that are not listed.
 _LEVELS: dict[type[object], int] = {

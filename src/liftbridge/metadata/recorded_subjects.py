@@ -43,9 +43,14 @@ def _split(subject: str) -> tuple[str, int]:
     """Split the subject of a partition above 0 into the subject of its stream and its number. For any other
     subject, the number is larger than that of every partition."""
     base, _, last = subject.rpartition(".")
-    if last.isascii() and last.isdecimal() and last[0] != "0" and len(last) <= _MAX_DIGITS:
-        return base, int(last)
-    return base, MAX_PARTITIONS
+    return base, partition_of_token(last)
+
+
+def partition_of_token(token: str) -> int:
+    """Return the partition above 0 whose subject ends with a token, or a number above all partitions."""
+    if token.isascii() and token.isdecimal() and token[0] != "0" and len(token) <= _MAX_DIGITS:
+        return int(token)
+    return MAX_PARTITIONS
 
 
 def matches(pattern: Sequence[str], tokens: Sequence[str]) -> bool:

@@ -20,6 +20,7 @@ cdef struct Envelope:
     const uint8_t* stream       # to which the message was published
     size_t stream_length
     Numbered numbered
+    const uint8_t* mark         # of a copy (wire_direct.pxi), or NULL
 
 
 cdef int header_is(const uint8_t* name, size_t length, const char* reserved, size_t reserved_length) noexcept nogil:
@@ -97,6 +98,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
     envelope.json = False
     envelope.stream = p
     envelope.stream_length = 0
+    envelope.mark = NULL
     memset(&envelope.numbered, 0, sizeof(Numbered))
     headers.length = 0
     while p < end:
@@ -132,6 +134,8 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
                 if field.number == 5:
                     envelope.stream = field.data
                     envelope.stream_length = field.length
+            elif field.number == MARK_FIELD and field.length == MARK_CONTENT:
+                envelope.mark = field.data
         elif field.wire == 0:
             if field.number == 1:
                 envelope.expected_offset = <int64_t> field.value

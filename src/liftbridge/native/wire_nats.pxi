@@ -313,6 +313,10 @@ cdef class NatsParser:
         if sink == NULL:
             self.unknown_subscription += 1
             return 0
+        if (<Sink> sink).mark != NULL and line.size - line.header_size >= MARKED_START \
+                and memcmp(data + line.header_size, (<Sink> sink).mark, MARKED_START) == 0:
+            (<Sink> sink).drop_copy()
+            return 0
         if (<Sink> sink).keeping and (<Sink> sink).keep(
             line.subject, line.subject_length, line.reply, line.reply_length, data, line.header_size, line.size,
         ):

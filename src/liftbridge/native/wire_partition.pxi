@@ -218,6 +218,7 @@ cdef class Sink:
     cdef readonly object owner
     cdef bint touched
     cdef bint keeping  # whether to call `keep` first
+    cdef const uint8_t* mark  # messages that begin with it go to `drop_copy`; NULL for none
     # The current message:
     cdef int64_t ttl         # ns, or TTL_NONE or TTL_BAD
     cdef size_t header_size  # of the NATS header block before the payload, or 0
@@ -239,6 +240,9 @@ cdef class Sink:
 
     cdef void reject(self) noexcept nogil:
         """A message was skipped, because it is larger than the parser accepts."""
+
+    cdef void drop_copy(self) noexcept nogil:
+        """A message was skipped, because it begins with `mark`."""
 
     cpdef on_messages(self):
         """Handle the new messages, if the sink is its own owner."""
@@ -283,6 +287,7 @@ cdef class Counts:
     cdef readonly uint64_t messages_refused      # too large, wrong offset, readonly, not UTF-8 ...
     cdef readonly uint64_t headers_dropped       # messages stored without their NATS headers
     cdef readonly uint64_t duplicates            # messages that were sent again, and not stored
+    cdef readonly uint64_t copies_dropped        # copies of messages that a leader had stored directly
     cdef readonly Counts total
 
     def __init__(self, Counts total=None):
@@ -303,6 +308,11 @@ cdef class Counts:
         self.duplicates += 1
         if self.total is not None:
             self.total.duplicate()
+
+    cdef void dropped_copy(self) noexcept nogil:
+        self.copies_dropped += 1
+        if self.total is not None:
+            self.total.dropped_copy()
 
     cdef void dropped_headers(self) noexcept nogil:
         self.headers_dropped += 1
@@ -331,6 +341,10 @@ cdef class PartitionSink(Sink):
             JetStream, and their conditions are checked (`wire_jetstream.pxi`). Empty for neither.
         internal: messages on subjects with this prefix are skipped, so that a stream on `>` does not store the messages
             between servers. Streams whose subject begins with a wildcard need it.
+        mark: the result of `copy_mark` for this partition. Its copies are skipped.
+
+    With a `path`, publish calls of this server add messages directly, if `admits` of the owner returns True. They call
+    `on_messages` of the owner afterwards, as the parser does.
 
     While `readonly`, every message is refused. `reason` says why the partition stores nothing, and negative acks
     contain it.
@@ -347,6 +361,8 @@ cdef class PartitionSink(Sink):
     cdef readonly AckQueue commit_acks
     cdef Sink router
     cdef KnownMessages known
+    cdef public DirectPath path
+    cdef bytes marked         # owns `mark`
     cdef bytes named
     cdef const uint8_t* json_data  # `json_name`
     cdef size_t json_length
@@ -384,7 +400,7 @@ cdef class PartitionSink(Sink):
         self, owner, *, bytes stream, bytes base_subject, BatchBuilder builder, int64_t next_offset,
         int64_t last_timestamp, size_t max_message_bytes, uint32_t batch_max_messages, bint check_offsets,
         size_t max_ack_bytes=1048576, Sink router=None, Counts counts=None, bytes internal=b"",
-        KnownMessages known=None, bytes json_name=b"",
+        KnownMessages known=None, bytes json_name=b"", bytes mark=None,
     ):
         if batch_max_messages < 1:
             raise ValueError(f"batch_max_messages is {batch_max_messages}; it must be at least 1")
@@ -416,6 +432,10 @@ cdef class PartitionSink(Sink):
         self.counts = Counts() if counts is None else counts
         self.known = KnownMessages() if known is None else known
         self.json_name = json_name
+        if mark is not None:
+            assert len(mark) == MARKED_START, "a mark is the result of copy_mark"
+            self.marked = mark
+            self.mark = <const uint8_t*> PyBytes_AS_STRING(mark)
 
     def __cinit__(self):
         bytes_init(&self.headers)
@@ -499,6 +519,9 @@ cdef class PartitionSink(Sink):
         self.counts.received(0)
         self.counts.refused(1)
 
+    cdef void drop_copy(self) noexcept nogil:
+        self.counts.dropped_copy()
+
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil:
         return (
             0 < self.internal_length <= length and memcmp(subject, self.internal_data, self.internal_length) == 0
@@ -521,7 +544,6 @@ cdef class PartitionSink(Sink):
         cdef const char* refusal
         if self.is_internal(subject, subject_length):
             return 0
-        self.counts.received(payload_length)
         if now < self.last_timestamp <= now + SMALL_STEP_BACK:
             now = self.last_timestamp
         message = envelope_payload(payload, payload_length, TYPE_PUBLISH)
@@ -530,6 +552,14 @@ cdef class PartitionSink(Sink):
             if status == -2:
                 return out_of_memory()
             enveloped = status == 0
+        if enveloped:
+            if envelope.mark != NULL:
+                payload_length -= MARK_BYTES  # limits and counts are those of the message itself
+                if self.mark == NULL or memcmp(payload, self.mark, MARKED_START) != 0:
+                    self.take_copy(&envelope)
+            elif self.path is not None:
+                self.path.arrived(envelope.inbox, envelope.inbox_length, now)
+        self.counts.received(payload_length)
         if not is_utf8(subject, subject_length) or not is_utf8(reply, reply_length):
             self.messages_undecodable += 1
             self.counts.refused(1)
@@ -654,6 +684,13 @@ cdef class PartitionSink(Sink):
             if status < 0:
                 return out_of_memory()
         return self.builder.count >= self.batch_max_messages or self.builder.length >= BATCH_BYTES
+
+    cdef void take_copy(self, Envelope* envelope) noexcept nogil:
+        """Prepare the copy of a message that another partition has stored directly. That one may belong to a stream of
+        the same name in another cluster."""
+        envelope.stream_length = 0
+        if self.path is not None and self.path.copies.enabled:  # otherwise a replica may not know numbers
+            number_copy(envelope.mark, &envelope.numbered)
 
     cdef int check_conditions(self, Conditions* conditions, int64_t offset) noexcept nogil:
         """Check what a publisher expects of the last message, which is before `offset`."""

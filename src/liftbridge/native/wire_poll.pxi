@@ -30,10 +30,12 @@ cdef class Rounds:
 
     cdef int set
     cdef dict readers  # by descriptor: the two callbacks, and the turn
+    cdef dict resting  # the turns that have calls for the end of `run`
     cdef public bint syncing
 
     def __cinit__(self):
         self.readers = {}
+        self.resting = {}
         self.set = poll_create()
         if self.set < 0:
             raise OSError(errno, os.strerror(errno))
@@ -69,6 +71,14 @@ cdef class Rounds:
 
         `ready` are the tasks of Trio that can run. If it is None, there is only one round.
         """
+        cdef Turn turn
+        self.call_all(ready)
+        if self.resting:
+            resting, self.resting = self.resting, {}
+            for turn in resting:
+                turn.rest()
+
+    cdef int call_all(self, ready) except -1:
         cdef int[64] fds
         cdef int count
         cdef long timeout = 0
@@ -77,10 +87,10 @@ cdef class Rounds:
             with nogil:
                 count = poll_wait(self.set, fds, timeout)
             if not count:
-                return
+                return 0
             self.call(fds, count)
             if ready is None or len(ready) or poll_now() >= until:
-                return
+                return 0
             timeout = STAY_NS if self.syncing else LINGER_NS
 
     cdef int call(self, int* fds, int count) except -1:
@@ -96,6 +106,7 @@ cdef class Rounds:
                 turn = reader[1]
                 if not turn.is_open:
                     turn.begin()
+                    turn.polled = True
                     turns.append(turn)
                 error = None
                 try:
@@ -108,5 +119,8 @@ cdef class Rounds:
                     reader[2](error)
         finally:
             for turn in turns:
+                turn.polled = False
                 turn.end()
+                if turn.resting:
+                    self.resting[turn] = None
         return 0

@@ -34,7 +34,7 @@ cdef class StreamRoute:
     optimistic concurrency control, and a publish has to request an ack. A partition may be readonly. It may also be
     paused or still opening: then a message would be lost, and the publisher has to wait. An `internal` stream only
     accepts messages of the servers, which do not use this route. `acked` says whether a message was acked since NATS
-    last refused one.
+    last refused one. `sinks` has those of the partitions that this server leads, which may take messages directly.
     """
 
     cdef readonly bytes name
@@ -42,6 +42,7 @@ cdef class StreamRoute:
     cdef readonly int partitions
     cdef readonly bint check_offsets
     cdef readonly bint internal
+    cdef readonly dict sinks
     cdef bint acked
     cdef uint8_t* flags  # of each partition; NULL as long as none has any
 
@@ -51,6 +52,7 @@ cdef class StreamRoute:
         self.partitions = partitions
         self.check_offsets = check_offsets
         self.internal = internal
+        self.sinks = {}
 
     def __dealloc__(self):
         free(self.flags)
@@ -86,13 +88,18 @@ cdef class StreamRoute:
 
 
 cdef class RouteTable:
-    """The routes of all streams by name. Calls keep the route that they used last, until `version` changes."""
+    """The routes of all streams by name. Calls keep the route that they used last, until `version` changes.
+
+    `copies` has the copies of messages that were stored directly. They leave before later messages.
+    """
 
     cdef dict routes
+    cdef CopyQueue copies
     cdef readonly uint64_t version
 
-    def __init__(self):
+    def __init__(self, CopyQueue copies=None):
         self.routes = {}
+        self.copies = copies
         self.version = 1
 
     def put(self, StreamRoute route) -> None:
@@ -100,6 +107,7 @@ cdef class RouteTable:
         cdef StreamRoute before = self.routes.get(route.name)
         if before is not None:
             route.acked = before.acked
+            route.sinks = before.sinks
         self.routes[route.name] = route
         self.version += 1
 
@@ -202,6 +210,8 @@ cdef class PublishCall(Intake):
     `other` is the stream that sent the first one. Without streams, every ack counts. A call with many messages also
     numbers these, in `<inbox>-N-M`, and answers each once.
 
+    A message whose partition has an open `DirectPath` goes to its sink instead, and `store` has it appended.
+
     `upstream` is the connection to NATS. While it is closed, requests are answered with an error. `outstanding` is the
     number of messages that wait for an ack.
 
@@ -261,6 +271,8 @@ cdef class PublishCall(Intake):
     cdef Bytes other_name
     cdef bytes refusal  # why the last request was not permitted
     cdef dict known     # with `permit`: a route, None without a stream, or the text of a refusal
+    cdef list filled    # the sinks that have messages for `store`, or None
+    cdef int64_t now    # ns, while there are such sinks
 
     def __cinit__(self):
         bytes_init(&self.publishes)
@@ -348,6 +360,7 @@ cdef class PublishCall(Intake):
             )
         finally:
             PyBuffer_Release(&view)
+            self.store()
         if problem != NULL and taken == 0:
             raise ValueError(problem.decode())
         return taken
@@ -382,13 +395,34 @@ cdef class PublishCall(Intake):
             or self.answers.length > MOST_ANSWERS
         ):
             return 0
-        taken = self.take(data, size, None, &problem)
+        try:
+            taken = self.take(data, size, None, &problem)
+        finally:
+            self.store()
         if self.publishes.length:
+            self.send_copies()
             self.upstream.send(self.publishes.data, self.publishes.length)
             bytes_clear(&self.publishes)
         if self.answers.length:
             self.tell()
         return taken
+
+    cpdef int store(self) except -1:
+        """Have the messages appended that were added to sinks. Their acks may arrive before this returns."""
+        cdef PartitionSink sink
+        cdef list filled = self.filled
+        if filled is None:
+            return 0
+        self.filled = None
+        for sink in filled:
+            sink.path.admitted = False
+        self.table.copies.send_soon()
+        for sink in filled:
+            sink.owner.on_messages()
+        return 0
+
+    cdef int send_copies(self) except -1:
+        return 0 if self.table.copies is None else self.table.copies.send()
 
     cdef int tell(self) except -1:
         """There are responses to send."""
@@ -406,7 +440,7 @@ cdef class PublishCall(Intake):
         is not possible immediately, or if the request names its own inbox.
 
         If the request needs no ack, or if nobody would `wait` for it, it is published without an inbox, and nothing is
-        `outstanding`.
+        `outstanding`. `store` has to follow.
         """
         cdef Request request
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
@@ -492,7 +526,11 @@ cdef class PublishCall(Intake):
         return self.encode(request, route, p, end)
 
     cdef int encode(self, Request* request, StreamRoute route, const uint8_t* p, const uint8_t* end) except -1:
-        """Append a PUB command with the request as a publish envelope. Returns 1 to stop before it."""
+        """Append a PUB command with the request as a publish envelope, to the messages for NATS or to the copies.
+        Returns 1 to stop before it."""
+        cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
+        cdef bint direct
+        cdef size_t start, payload
         cdef Bytes* b = &self.publishes
         cdef const uint8_t* subject = <const uint8_t*> PyBytes_AS_STRING(route.subject)
         cdef size_t subject_length = len(route.subject)
@@ -521,9 +559,14 @@ cdef class PublishCall(Intake):
                 self.too_large = True
                 return 1
             return self.answer_error(request, ERROR_INTERNAL, b"the message is larger than NATS max_payload")
+        direct = sink is not None and sink.path.is_open and self.goes_directly(sink, length)
+        if direct:
+            b = &self.table.copies.data
+            length += MARK_BYTES
         if bytes_reserve(b, length + full_subject + PUB_OVERHEAD) < 0:
             raise MemoryError
         put(b, b"PUB ", 4)
+        start = b.length
         put(b, subject, subject_length)
         if suffix:
             put_byte(b, 46)
@@ -531,8 +574,12 @@ cdef class PublishCall(Intake):
         put_byte(b, 32)
         put_decimal(b, length)
         put(b, b"\r\n", 2)
-        put(b, MAGIC, 4)
-        put(b, b"\x00\x08\x00\x00", 4)
+        payload = b.length
+        if direct:
+            sink.path.put_mark(b, sink.mark, self.now)
+        else:
+            put(b, MAGIC, 4)
+            put(b, b"\x00\x08\x00\x00", 4)
         put_number(b, 1, <uint64_t> request.expected_offset)
         put_field(b, 2, request.key, request.key_length)
         put_field(b, 3, request.value, request.value_length)
@@ -556,6 +603,11 @@ cdef class PublishCall(Intake):
             if number_length:
                 put_byte(b, 45)
                 put_decimal(b, <size_t> number)
+        if sink is not None and not direct:
+            if waits:
+                sink.path.await_arrival(b.data + b.length - inbox_length, inbox_length, length)
+            else:
+                sink.path.close()
         put_field(b, 11, request.correlation, request.correlation_length)
         put_number(b, 12, <uint64_t> request.policy)
         put_numbered(b, &request.numbered)
@@ -565,12 +617,38 @@ cdef class PublishCall(Intake):
             if self.unacked is None:
                 self.waits = True
                 self.partition = <int> request.partition
-                self.size = length
+                self.size = 0 if direct else length
             else:
                 self.unacked.add(
-                    request.correlation, request.correlation_length, self.number, <int> request.partition, length,
+                    request.correlation, request.correlation_length, self.number, <int> request.partition,
+                    0 if direct else length,
                 )
+        if direct:
+            self.table.copies.added()
+            sink.ttl = TTL_NONE
+            sink.header_size = 0
+            if sink.add(b.data + start, full_subject, NULL, 0, b.data + payload, length, self.now) \
+                    and not self.first_only:
+                self.store()  # the batch is full
         return 0
+
+    cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:
+        """Return whether a message of this size goes to the sink, whose path is open. If so, `store` has to follow."""
+        cdef DirectPath path = sink.path
+        if self.publishes.length:
+            return False  # its copy would overtake these messages
+        if self.filled is None:
+            self.now = time.time_ns()
+        if not path.takes(size, self.now):
+            return False
+        if not path.admitted:
+            if not sink.owner.admits():
+                return False
+            path.admitted = True
+            if self.filled is None:
+                self.filled = []
+            self.filled.append(sink)
+        return True
 
     cdef int answer_error(self, Request* request, int code, bytes text) except -1:
         if self.put_error(request.correlation, request.correlation_length, code, text, NULL, 0) < 0:
@@ -714,10 +792,10 @@ cdef class PublishCall(Intake):
             if self.size > limit:
                 self.fail(reason, True)
         elif self.unacked.waiting:
-            last = self.fail_each(reason.encode(), NULL, limit, 0)
+            last = self.fail_each(reason.encode(), NULL, limit + 1, 0)
             if last:
                 if behind is not None:
-                    self.fail_each(behind.encode(), NULL, 0, last)
+                    self.fail_each(behind.encode(), NULL, 1, last)
                 self.tell()
         return 0
 
@@ -731,7 +809,7 @@ cdef class PublishCall(Intake):
             if self.subject is not None:
                 if self.subject == subject:
                     self.fail(reason + doubt, True)
-            elif self.waits and self.sent.partition_of(subject) == self.partition:
+            elif self.waits and self.size and self.sent.partition_of(subject) == self.partition:
                 concerned.add(self.sent)
                 self.fail(reason + doubt if self.sent.acked else reason, True)
             return 0
@@ -746,7 +824,7 @@ cdef class PublishCall(Intake):
             if place.partition >= 0:
                 concerned.add(route)
                 text = reason + doubt if route.acked else reason
-                if self.fail_each(text.encode(), &place, 0, 0):
+                if self.fail_each(text.encode(), &place, 1, 0):
                     failed = True
         if failed:
             self.tell()
@@ -761,14 +839,14 @@ cdef class PublishCall(Intake):
             self.owner.answered()
         return 0
 
-    cdef uint64_t fail_each(self, bytes text, Place* place, size_t limit, uint64_t since) except? 0:
-        """Answer waiting messages that are larger than `limit` and have at least the number `since`. If `place` is not
+    cdef uint64_t fail_each(self, bytes text, Place* place, size_t least, uint64_t since) except? 0:
+        """Answer waiting messages that have at least the size `least` and the number `since`. If `place` is not
         NULL, answer only those to this place. Returns the number after the last of them, or 0 for none."""
         cdef uint64_t number, last = 0
         cdef SentMessage* message
         for number in range(max(since, self.unacked.first), self.unacked.following()):
             message = self.unacked.find(number)
-            if message == NULL or message.size <= limit:
+            if message == NULL or message.size < least:
                 continue
             if place != NULL and (message.stream != place.stream or message.partition != place.partition):
                 continue
@@ -786,8 +864,11 @@ cdef class PublishCall(Intake):
         self.unacked.forget()
 
     def take_publishes(self) -> bytes:
-        """Return the messages since the last call, as NATS protocol bytes."""
-        return bytes_take(&self.publishes) if self.publishes.length else b""
+        """Return the messages since the last call, as NATS protocol bytes. Write them at once."""
+        if not self.publishes.length:
+            return b""
+        self.send_copies()
+        return bytes_take(&self.publishes)
 
     def take_answers(self) -> bytes:
         """Return the publish responses since the last call, as gRPC messages."""

@@ -27,12 +27,15 @@ cdef class Turn:
     cdef list outgoing
     cdef dict last
     cdef dict calls
+    cdef dict resting  # see `at_rest`
+    cdef bint polled   # whether the poller has begun it
     cdef uint8_t* buffer  # see `room`
 
     def __cinit__(self):
         self.outgoing = []
         self.last = {}
         self.calls = {}
+        self.resting = {}
 
     def __dealloc__(self):
         free(self.buffer)
@@ -92,6 +95,24 @@ cdef class Turn:
         if self.is_open:
             self.calls[call] = None
         return self.is_open
+
+    cpdef int at_rest(self, call) except -1:
+        """Call `call` once in a turn of its own, before the poller returns to Trio. So it handles what many turns have
+        gathered. Without the poller, it is called before this turn ends, and outside of turns at once.
+
+        `call` must not raise.
+        """
+        if self.polled:
+            self.resting[call] = None
+        elif not self.before_end(call):
+            call()
+        return 0
+
+    cdef int rest(self) except -1:
+        """The poller is about to return."""
+        self.last, self.resting = self.resting, {}
+        self.begin()
+        return self.end()
 
 
 cdef class Outgoing:

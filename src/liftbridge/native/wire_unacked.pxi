@@ -6,7 +6,7 @@ cdef struct SentMessage:
     bint waits
     uint32_t stream     # the number of the stream in the call
     int partition
-    size_t size         # of its envelope
+    size_t size         # of its envelope; 0 if it was stored directly, so that NATS cannot refuse it
 
 
 cdef class Unacked:

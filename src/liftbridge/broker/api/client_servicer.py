@@ -291,10 +291,11 @@ class ApiServicer(api_grpc.APIServicer):
         if not publish.wire.outstanding:
             publish.close()
             call.respond(NO_ACK)
-            return True
-        call.on_end = publish.close
-        call.on_late = publish.missing_ack_reason
-        publish.on_ack = partial(self._end_publish, request, call)
+        else:
+            call.on_end = publish.close
+            call.on_late = publish.missing_ack_reason
+            publish.on_ack = partial(self._end_publish, request, call)
+        publish.wire.store()
         return True
 
     def _end_publish(self, request: bytes, call: InlineCall, publish: UnaryPublish) -> None:

@@ -54,6 +54,11 @@ class Ingest:
             self._down = Problem(Cause.NATS_DOWN, f"the server has no connection to NATS: {reason}")
         return self._down
 
+    @property
+    def is_reading(self) -> bool:
+        """Whether NATS is connected, and no partition has paused the reads."""
+        return self.connection.connected and not self._paused_by
+
     def pause_reads(self, partition: object) -> None:
         """Stop reading until the partition calls `resume_reads`."""
         self._paused_by.add(partition)

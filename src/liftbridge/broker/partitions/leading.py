@@ -1,8 +1,9 @@
 """The role of the leader of a partition: appends messages to the log, commits them, and sends their acks.
 
-The ingest connection calls `on_messages` after every socket read that brought messages. The whole batch is
-appended at once. The flusher calls back when it is on disk, and followers report how far they are. Then
-`_commit` releases acks and lets subscribers read.
+The ingest connection calls `on_messages` after every socket read that brought messages, and so do publish
+calls that have added some directly (`direct_paths.py`). The whole batch is appended at once. The flusher
+calls back when it is on disk, and followers report how far they are. Then `_commit` releases acks and lets
+subscribers read.
 
 `_append` never sees a single message. `PartitionSink` (`native/wire_partition.pxi`) takes the messages from
 NATS, refuses some of them, adds the others to the batch, and encodes their acks with the offsets that they
@@ -76,6 +77,7 @@ class Leading(Role):
         "_refused_batches",
         "_sink",
         "_space",
+        "_subject",
         "_timed",
         "ended",
         "followers",
@@ -101,6 +103,8 @@ class Leading(Role):
         self._sink = data.make_sink(self)
         self._sink.holding = True
         self._set_readonly()
+        self._subject = data.stream.partition_subject(data.model.id)
+        services.paths.add(data.stream, data.model.id, self._sink)
 
     def _lead_others(self) -> None:
         self._data.begin_epoch()
@@ -128,8 +132,7 @@ class Leading(Role):
         if not self.ended:
             problem = None
             if reason:
-                subject = self._data.stream.partition_subject(self._data.model.id)
-                problem = Problem(Cause.NATS_REFUSED, f"NATS does not deliver {subject!r}: {reason}")
+                problem = Problem(Cause.NATS_REFUSED, f"NATS does not deliver {self._subject!r}: {reason}")
             self._data.problems.set(Source.SUBSCRIPTION, problem)
 
     @property
@@ -245,6 +248,7 @@ class Leading(Role):
         super().end()
         self.ended = True
         self._sink.leave_known()
+        self._data.services.paths.remove(self._data.stream, self._data.model.id, self._sink)
         if self._reception is not None:
             self._reception.end()
         if self.followers is not None:
@@ -278,8 +282,22 @@ class Leading(Role):
 
     # -- appending messages ------------------------------------------------------------------------------
 
+    def admits(self) -> bool:
+        """Whether publish calls may add messages directly, because NATS would deliver them here now.
+
+        Without its lease, this leader may have been replaced. NATS then delivers to the new one as well.
+        """
+        services = self._data.services
+        return (
+            self.receives
+            and not self._sink.holding
+            and self._ingest.is_reading
+            and services.paths.is_only_recorder(self._subject)
+            and (self.followers is None or trio.current_time() < services.replicator.lease.until)
+        )
+
     def on_messages(self) -> None:
-        """Append the messages in the sink. The ingest connection calls this after each read."""
+        """Append the messages in the sink. This is called after each read."""
         data, sink = self._data, self._sink
         data.active_at = time.monotonic()
         if data.settings.batch_max_time and not self._batch_is_full():
@@ -452,13 +470,13 @@ class Leading(Role):
     def _release(self, leader: int, committed: int, high_watermark: int) -> None:
         """Send the acks below these offsets, according to their ack policies, and move the high watermark."""
         sink = self._sink
+        self._data.advance(high_watermark)  # subscribers get their messages before the acks leave
         if sink.acks_wait and (released := sink.release(leader, committed, self._clock())):
             self._acks.enqueue(released)
         timed = self._timed
         if timed is not None and timed.next_offset <= (leader if timed.leader else committed):
             self._ingest.ack_latency.note(timed)
             self._timed = None
-        self._data.advance(high_watermark)
 
     def _refuse_waiting(self, reason: str) -> None:
         """Refuse the messages that have been accepted but not acked. The next leader may commit those in the

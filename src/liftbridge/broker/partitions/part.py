@@ -1,6 +1,7 @@
 """The part of the server that stores and delivers the messages of its partitions.
 
-An orderly stop closes the partitions. On return, their messages are on disk, and their acks have been sent.
+An orderly stop closes the partitions. On return, their messages are on disk, and NATS has their acks and
+copies.
 
 Tests: tests/server/test_server_streams.py, tests/clustering/test_lost_data.py.
 """
@@ -37,7 +38,7 @@ from liftbridge.exposition import Families, Kind
 from liftbridge.log import Throttle
 from liftbridge.log.flusher import LATENCY_BOUNDS
 
-# The time limit of a stop for acks to NATS.
+# The time limit of a stop for acks and copies to NATS.
 LAST_ACKS_SECONDS = 2.0
 # How often the server looks how far its replicas are behind.
 LOOK_SECONDS = 2.0
@@ -85,6 +86,7 @@ class Partitions(Part):
             cleaner=self._cleaner,
             space=storage.space,
             routes=self.publisher.routes,
+            paths=self.publisher.paths,
             power_lost=storage.power_lost,
             autopause=self._autopause,
             replicator=replication.replicator,
@@ -128,6 +130,7 @@ class Partitions(Part):
 
     async def start(self) -> None:
         """Open the partitions."""
+        self.tasks.start_soon(self.publisher.copies.run)
         await self.tasks.start(self._cleaner.run)
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(self._progress.run)
@@ -143,7 +146,9 @@ class Partitions(Part):
         self._scrub_rate.stop()
         await self.streams.stop()
         with trio.move_on_after(LAST_ACKS_SECONDS):
-            await self._acks.drain()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._acks.drain)
+                nursery.start_soon(self.publisher.copies.drain)
 
     # -- what it reports
 
@@ -174,8 +179,20 @@ class Partitions(Part):
         acks.add(router.acks_received, kind="all")
         acks.add(router.acks_late, kind="late")
         acks.add(router.acks_malformed, kind="malformed")
+        self._add_copies(found)
         self._add_messages(found, partitions)
         self._add_checks(found)
+
+    def _add_copies(self, found: Families) -> None:
+        """Add the metrics of the direct path."""
+        copies = self.publisher.copies
+        text = "Messages of clients that this server gave to its own partitions before NATS."
+        found.counter("messages_direct_total", text, copies.total)
+        found.gauge("copies_unconfirmed", "Copies of these that NATS has not confirmed yet.", copies.count)
+        text = "Copies that were sent again, as the connection to NATS was lost."
+        found.counter("copies_repeated_total", text, copies.repeated)
+        text = "Copies that returned from NATS, and were dropped."
+        found.counter("copies_returned_total", text, self.streams.counts.copies_dropped)
 
     def _add_messages(self, found: Families, partitions: Sequence[Partition]) -> None:
         """Add the metrics of single partitions, unless there are too many, and their sums."""

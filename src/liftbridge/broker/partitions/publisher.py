@@ -1,9 +1,9 @@
 """Publishes the messages of gRPC clients to NATS, and returns their acks.
 
-Every message passes NATS, so that other subscribers and other streams on the subject get it too. The leader
+Every message reaches NATS, so that other subscribers and other streams on the subject get it too. The leader
 of the partition may be on any server. It sends the ack to an inbox on NATS. All inboxes of a server have the
 prefix `<namespace>.ack.<random>`, and one wildcard subscription covers them. So a call needs no subscription
-of its own.
+of its own. If this server is the leader, it may store the message first (`direct_paths.py`).
 
 Invariants:
 - The inbox of a call is active before the first message is sent.
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any
 
 import trio
@@ -32,6 +32,8 @@ from liftbridge._wire import (
     decode_ack_envelope,
     encode_publish_envelope,
 )
+from liftbridge.broker.partitions.copies import Copies
+from liftbridge.broker.partitions.direct_paths import DirectPaths
 from liftbridge.metadata.validation import shown
 from liftbridge.nats.connection import NatsConnection
 from liftbridge.nats.connection import NatsPermissionError as NatsPermissionError
@@ -177,14 +179,21 @@ class _Inbox:
 
 
 class Publisher:
-    """Publishes on a NATS connection of its own. `routes` maps streams to subjects."""
+    """Publishes on a NATS connection of its own.
+
+    Attributes:
+        routes: maps streams to subjects.
+        paths, copies: for the messages that this server stores directly.
+    """
 
     def __init__(self, connection: NatsConnection, namespace: str, turn: Turn) -> None:
         self._turn = turn
         self.connection = connection
         connection.on_lost, connection.on_refused = self._on_lost, self._on_refused
         self._refused: set[str] = set()  # subjects, since the last turn
-        self.routes = RouteTable()
+        self.copies = Copies(connection, turn)
+        self.routes = RouteTable(self.copies)
+        self.paths = DirectPaths(self.routes, self.copies)
         self._sending: set[trio.Event] = set()  # publishes that wait for space in the write buffer
         prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
         self._inboxes = f"{prefix}.*.*"
@@ -196,12 +205,14 @@ class Publisher:
 
     def _on_lost(self) -> None:
         """Answer all messages that wait for an ack."""
+        self.copies.lose()
         limit = self.connection.max_payload
         text = f"the message is larger than NATS accepts ({limit} bytes with its envelope, max_payload)"
         self.router.refuse_larger(limit, text, f"; {MAYBE_STORED}", NOT_READ)
         self.router.lose(ACKS_LOST)
 
     def _on_refused(self, subject: str) -> None:
+        self.paths.close(subject)
         self._refused.add(subject)
         if not self._turn.before_end(self._answer_refused):
             self._answer_refused()
@@ -240,11 +251,13 @@ class Publisher:
             await left.wait()
         await self.connection.flush()
 
-    async def _send(self, data: bytes) -> None:
+    async def _send(self, subject: str, payload: bytes) -> None:
         left = trio.Event()
         self._sending.add(left)
         try:
-            await self.connection.send(data)
+            self.copies.send()
+            await self.connection.send(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
+            self.paths.close(subject)
         finally:
             self._sending.discard(left)
             left.set()
@@ -253,7 +266,8 @@ class Publisher:
         """Publish a serialized PublishRequest without waiting.
 
         Returns None, without any effect, if the request is unusual. The other methods then process it or
-        report the error. Without `wait`, no ack is requested. The caller has to close the returned object.
+        report the error. Without `wait`, no ack is requested. The caller has to call `wire.store` of the
+        returned object, and to close it.
         """
         connection = self.connection
         if not connection.writer.has_room():
@@ -262,7 +276,8 @@ class Publisher:
         if not publish.wire.begin(request, wait):
             publish.close()
             return None
-        connection.writer.write(publish.wire.take_publishes())
+        if publishes := publish.wire.take_publishes():
+            connection.writer.write(publishes)
         return publish
 
     async def publish(self, subject: str, message: api_pb2.Message, ready: Ready = no_wait) -> int:
@@ -279,7 +294,7 @@ class Publisher:
                 f"{self.connection.max_payload} (max_payload)"
             )
         await ready()
-        await self._send(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
+        await self._send(subject, payload)
         return len(payload)
 
     async def publish_and_wait(
@@ -353,11 +368,11 @@ class Publisher:
     async def _send_ready(self, call: Call, frames: memoryview, failure: str | None) -> int:
         """Publish requests up to the first that has to wait. Returns how many bytes were processed."""
         messages = call.messages
-        try:
-            return messages.feed(frames, failure)
-        finally:
-            publishes = messages.take_publishes()
-            call.news.set()  # refused requests have answers too
-            if publishes:
-                with suppress(NatsUnavailableError):  # the connection was just lost, and no ack will arrive
-                    await self._send(publishes)
+        await self.connection.wait_room()  # first, because nothing may overtake what was encoded
+        with self._turn:
+            try:
+                return messages.feed(frames, failure)
+            finally:
+                call.news.set()  # refused requests have answers too
+                if publishes := messages.take_publishes():
+                    self.connection.writer.write(publishes)

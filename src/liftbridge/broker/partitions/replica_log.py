@@ -23,11 +23,12 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge._wire import AckRouter, Counts, PartitionSink
+from liftbridge._wire import AckRouter, Counts, PartitionSink, copy_mark
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Cause, Problem, log_problem
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
+from liftbridge.broker.partitions.direct_paths import DirectPaths
 from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.problems import Problems
 from liftbridge.broker.partitions.role import Reception, Role
@@ -63,6 +64,7 @@ class Services(NamedTuple):
         ingest: the connection that delivers messages.
         acks: the connection that sends acks.
         router: takes the acks for gRPC calls of this server.
+        paths: let these calls store messages directly.
         spawn: starts a task that may outlive the partition.
         writable_subjects: on these, a read-only partition leaves the answer to another stream.
         clock: returns ns since the epoch.
@@ -71,6 +73,7 @@ class Services(NamedTuple):
     ingest: Ingest
     acks: NatsConnection
     router: AckRouter | None
+    paths: DirectPaths
     flusher: Flusher
     spawn: Callable[[Callable[[], Awaitable[None]]], None]
     replicator: Replicator
@@ -328,6 +331,7 @@ class ReplicaLog:
             internal=settings.excluded_subjects.encode(),
             known=None if log is None else log.known,
             json_name=self.json_name,
+            mark=copy_mark(self.stream.stream_id.bytes, self.model.id),
         )
 
     @property

@@ -47,6 +47,7 @@ from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.auto_pause import AutoPause
 from liftbridge.broker.partitions.cleaner import Cleaner
+from liftbridge.broker.partitions.direct_paths import DirectPaths
 from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.partition import LOST, Partition, State
 from liftbridge.broker.partitions.replica_log import Services
@@ -126,6 +127,7 @@ class Streams:
         broker: the id of this server.
         registered: whether this run of the server is registered in the metadata.
         routes: the subjects of streams, for publishers.
+        paths: lets publishers store messages directly.
         autopause: pauses idle partitions.
         published: waits until NATS has everything that clients have published through this server.
 
@@ -148,6 +150,7 @@ class Streams:
         cleaner: Cleaner,
         space: DiskSpace,
         routes: RouteTable,
+        paths: DirectPaths,
         power_lost: bool,
         autopause: AutoPause,
         replicator: Replicator,
@@ -172,6 +175,7 @@ class Streams:
             ingest,
             acks,
             router,
+            paths,
             flusher,
             self._spawn,
             replicator,
@@ -179,6 +183,7 @@ class Streams:
             held_messages,
             WritableSubjects(state),
         )
+        self._paths = paths
         self._published = published
         self._keyring = config.keyring
         self._supervisor = Supervisor(self._recover)
@@ -240,6 +245,7 @@ class Streams:
 
     async def _open_all(self) -> None:
         """Open the partitions in the metadata."""
+        self._paths.enable(self._state)
         await trio.to_thread.run_sync(self._files.prepare)
         async for stream in in_slices(self._state.streams.values()):
             self.changed(stream)
@@ -309,6 +315,7 @@ class Streams:
 
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Handle an operation that the controller has applied."""
+        self._paths.enable(self._state)
         if isinstance(operation, DeleteStream):
             assert isinstance(outcome, Stream), outcome
             self.deleted(outcome)
@@ -330,6 +337,7 @@ class Streams:
 
     def on_restored(self) -> None:
         """Compare all partitions with the metadata, which may have changed completely."""
+        self._paths.enable(self._state)
         for stream_id, local in list(self._local.items()):
             if self._state.stream_by_id(stream_id) is None and not local.deleted:
                 self._deleted(local, stream_id, known=stream_id in self._state.deleted_ids)
@@ -346,6 +354,7 @@ class Streams:
         for key in [key for key in self._leaderless if key[0] == stream_id]:
             del self._leaderless[key]
         self.routes.remove(local.name)
+        self._paths.stream_deleted(local.name.decode())
         for partition in local.partitions.values():
             partition.mark_deleted()
         if self._nursery is not None:
@@ -367,6 +376,7 @@ class Streams:
             or route.partitions != len(stream.partitions)
             or route.check_offsets != settings.check_offsets
         ):
+            self._paths.stream_changed(stream)
             # Calls with the old route look it up again. The partitions are marked below.
             self.routes.put(
                 StreamRoute(

@@ -1,0 +1,98 @@
+"""Sends NATS a copy of each message that a leader has stored directly (`direct_paths.py`).
+
+Other subscribers of the subject get these copies. The poller sends them together when it rests, at most two
+milliseconds after their messages. They stay here until a PONG shows that NATS has them. If the connection is
+lost before, the next one sends them again.
+
+Invariants:
+- Copies and the messages that go through NATS leave in the order in which this server took them.
+- While copies fill the queue, or NATS is late to confirm them, new messages go through NATS.
+
+Tests: tests/server/test_server_direct.py.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import trio
+
+from liftbridge._wire import CopyQueue
+from liftbridge.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.sockets import Turn
+
+# The pause before a PING, so that one confirms many copies.
+CONFIRM_SECONDS = 0.02
+# After this time without a PONG, NATS is late.
+LATE_SECONDS = 0.5
+
+logger = logging.getLogger("liftbridge.nats.publishes")
+
+
+class Copies(CopyQueue):
+    """The copies for one connection. Call `run`, and `lose` when the connection was lost."""
+
+    def __init__(self, connection: NatsConnection, turn: Turn) -> None:
+        super().__init__(turn, connection.writer)
+        self._connection = connection
+        self._added = trio.Event()
+        self._confirmed = trio.Event()
+        self._reported = 0  # of `dropped`
+
+    def wake(self) -> None:
+        """The queue has got its first copy."""
+        self._added.set()
+
+    async def run(self) -> None:
+        """Have the copies confirmed, until cancelled."""
+        while True:
+            while not self.count:
+                self._confirmed.set()
+                self._added = trio.Event()
+                await self._added.wait()
+            await trio.sleep(CONFIRM_SECONDS)
+            await self._connection.wait_connected()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._note_late)
+                await self._confirm()
+                nursery.cancel_scope.cancel()
+            self._report_dropped()
+
+    async def _confirm(self) -> None:
+        self.send()
+        generation, size, count = self.generation, self.size, self.count
+        try:
+            await self._connection.flush()
+        except NatsUnavailableError:
+            return  # the connection logs that, and `run` tries again
+        if self.generation == generation:  # otherwise the PONG is that of another connection
+            self.confirm(size, count)
+            self.late = False
+
+    async def _note_late(self) -> None:
+        await trio.sleep(LATE_SECONDS)
+        self.late = True
+
+    def _report_dropped(self) -> None:
+        if self.dropped > self._reported:
+            logger.error(
+                "subscribers on NATS miss %d stored messages, because max_payload was lowered to %d bytes "
+                "while they were published",
+                self.dropped - self._reported,
+                self._connection.max_payload,
+            )
+            self._reported = self.dropped
+
+    async def drain(self) -> None:
+        """Wait until NATS has all copies. The caller sets a deadline, and then the log has what is missing."""
+        try:
+            while self.count:
+                self._confirmed = trio.Event()
+                await self._confirmed.wait()
+        finally:
+            if self.count:
+                logger.warning(
+                    "subscribers on NATS may miss the last %d messages that were stored here, because NATS "
+                    "has not confirmed them",
+                    self.count,
+                )

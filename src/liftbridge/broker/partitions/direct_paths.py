@@ -1,0 +1,93 @@
+"""Decides which messages a leader stores directly, without the trip through NATS.
+
+A message of a gRPC client goes to NATS, which delivers it to the leader of its partition. If that leader is
+the server that took the message, the trip wakes two processes in vain. So the leader stores the message at
+once, as if NATS had delivered it, and NATS gets a copy afterwards (`copies.py`).
+
+The result has to be that of the trip. So a message goes through NATS unless all of this holds:
+
+| condition | who checks it |
+|---|---|
+| no other partition records the subject, and the stream has no load-balance group | `is_only_recorder` |
+| all servers know the marks of copies | `enable` |
+| the leader receives from NATS, has its lease, and is not about to hand over | `Leading.admits` |
+| all earlier messages of this server have arrived, and NATS has shown that it delivers such messages | `DirectPath` |
+| NATS keeps up with the copies | `CopyQueue` |
+
+The last two are in `native/wire_direct.pxi`.
+
+NATS delivers the copy to the leader, too. Its mark names the partition, and every leader of that partition
+drops it, also a later one. If the log of a later leader lacks the message, it was lost with its leader, like
+one that NATS had delivered there. Its publisher may have sent it again, so the copy must not be stored.
+
+Invariant: the messages that one server takes for a partition are stored in that order, whichever way they go.
+
+Tests: tests/server/test_server_direct.py, tests/clustering/test_direct_publishing.py.
+"""
+
+from __future__ import annotations
+
+import secrets
+
+from liftbridge._wire import DirectPath, PartitionSink, RouteTable
+from liftbridge.broker.partitions.copies import Copies
+from liftbridge.metadata.features import MARKS_LEVEL
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.state import ClusterState
+from liftbridge.metadata.subject_index import SubjectIndex
+
+
+class DirectPaths:
+    """The direct paths of the partitions that this server leads."""
+
+    def __init__(self, routes: RouteTable, copies: Copies) -> None:
+        self._routes = routes
+        self._copies = copies
+        self._index = SubjectIndex()
+        self._only: dict[str, bool] = {}  # results of `is_only_recorder`
+
+    def enable(self, state: ClusterState) -> None:
+        """Allow direct paths once no server can lead that would store a copy."""
+        self._copies.enabled = state.feature_level >= MARKS_LEVEL
+
+    def stream_changed(self, stream: Stream) -> None:
+        """Note a stream of the cluster that is new, or has more partitions."""
+        self._index.put(stream.name, stream.subject, len(stream.partitions))
+        self._only.clear()
+
+    def stream_deleted(self, name: str) -> None:
+        """Forget a stream."""
+        self._index.remove(name)
+        self._only.clear()
+
+    def is_only_recorder(self, subject: str) -> bool:
+        """Whether the partition with this subject is the only one in the cluster that gets its messages. If
+        there are several, NATS has to give all of them the same order."""
+        only = self._only.get(subject)
+        if only is None:
+            recorders = self._index.recorders(subject)
+            next(recorders, None)
+            only = self._only[subject] = next(recorders, None) is None
+        return only
+
+    def add(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
+        """Give the sink of a leader a path. In a load-balance group, NATS chooses who stores a message."""
+        sink.path = DirectPath(self._copies, secrets.randbits(64) | 1)
+        route = self._routes.get(stream.name.encode())
+        if route is not None and not stream.group:
+            route.sinks[partition_id] = sink
+
+    def remove(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
+        """Remove the path of a leadership that has ended."""
+        route = self._routes.get(stream.name.encode())
+        if route is not None and route.sinks.get(partition_id) is sink:
+            del route.sinks[partition_id]
+
+    def close(self, subject: str) -> None:
+        """Close the paths of the partitions that record a subject, because a message for it went to NATS, or
+        NATS has refused one."""
+        for name, partition_id in self._index.recorders(subject):
+            route = self._routes.get(name.encode())
+            sink = None if route is None else route.sinks.get(partition_id)
+            if sink is not None:
+                sink.path.close()
