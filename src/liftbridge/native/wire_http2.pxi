@@ -2,16 +2,20 @@
 #
 # gRPC libraries send each message in its own DATA frame. In Python, each would cost several function calls. So this
 # handles usual frames: DATA with at least one byte, for an open stream, within both windows, and not the last of its
-# stream. It returns all others to rpc/connection.py, which also refuses invalid ones.
+# stream. It returns all others to rpc/connection.py, which also refuses invalid ones. It also recognises a unary call that
+# arrives as a whole, which may need no stream.
 #
 # The GIL is not released. 64 KiB take some microseconds, and getting the GIL again may take longer.
 
 cdef enum:
     FRAME_HEADER = 9
     FRAME_DATA = 0
+    FRAME_HEADERS = 1
     FLAG_END_STREAM = 0x1
+    FLAG_END_HEADERS = 0x4
     FLAG_PADDED = 0x8
     MAX_STREAM_ID = 0x7FFFFFFF
+    SMALLEST_WINDOW = 65535  # that a stream may have here
     # The maximum size of an empty buffer. Thousands of idle streams may have one.
     KEPT_BUFFER = 4096
     READ_BYTES = 65536
@@ -142,6 +146,8 @@ cdef class RequestReader:
         in_header_block: set by the owner while only CONTINUATION frames may follow.
         progress: whether the last call of `frames` has completed a frame.
         pending: whether there is an incomplete frame.
+        on_whole_call: if set, it gets the stream id, the header block and the message of a unary request that has
+            arrived in two plain frames. It handles the first frame, and returns whether it has handled the second one.
     """
 
     cdef dict streams
@@ -157,6 +163,7 @@ cdef class RequestReader:
     cdef public int64_t window
     cdef public bint in_header_block
     cdef readonly bint progress
+    cdef public object on_whole_call
 
     def __cinit__(self, dict streams, size_t max_frame_size, int64_t window, too_long):
         self.streams = streams
@@ -239,10 +246,35 @@ cdef class RequestReader:
                 if stream is not None and self.put_data(stream, p[4], p + FRAME_HEADER, length):
                     continue
             self.notify_streams()
+            if p[3] == FRAME_HEADERS and p[4] == FLAG_END_HEADERS and self.take_whole_call(p, length, stream_id):
+                known, stream = 0, None
+                continue
             return p[3], p[4], stream_id, PyBytes_FromStringAndSize(<char*> p + FRAME_HEADER, length)
         self.keep_rest()
         self.notify_streams()
         raise StopIteration
+
+    cdef bint take_whole_call(self, const uint8_t* headers, size_t block_length, uint32_t stream_id) except -1:
+        """Call `on_whole_call` if the next frame is the only message for these HEADERS. Returns whether it was called."""
+        cdef const uint8_t* p = self.p + self.position
+        cdef size_t length, left = self.size - self.position
+        if self.on_whole_call is None or self.in_header_block or left < FRAME_HEADER + GRPC_PREFIX:
+            return False
+        length = (<size_t> p[0] << 16) | (<size_t> p[1] << 8) | p[2]
+        if p[3] != FRAME_DATA or p[4] != FLAG_END_STREAM or memcmp(p + 5, headers + 5, 4) != 0:
+            return False
+        if length > min(left - FRAME_HEADER, self.max_frame_size, SMALLEST_WINDOW) or <int64_t> length > self.window:
+            return False
+        p += FRAME_HEADER
+        if p[0] != 0 or <size_t> message_length(p) + GRPC_PREFIX != length:
+            return False
+        if self.on_whole_call(
+            stream_id, PyBytes_FromStringAndSize(<char*> headers + FRAME_HEADER, block_length),
+            PyBytes_FromStringAndSize(<char*> p + GRPC_PREFIX, length - GRPC_PREFIX),
+        ):
+            self.position += FRAME_HEADER + length
+            self.window -= length
+        return True
 
     cdef int put_data(self, InboundStream stream, uint8_t flags, const uint8_t* data, size_t length) except -1:
         """Give a stream the payload of a DATA frame. Returns 0 without any effect if the frame is unusual."""

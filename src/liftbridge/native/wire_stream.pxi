@@ -129,6 +129,18 @@ cdef class Flow:
         self.answered = True
         return 0
 
+    def respond(self, uint32_t stream_id, bytes head, bytes data, bytes trailers) -> None:
+        """Send the whole response of a call: the header block, one DATA frame, and the trailers. There has to be room."""
+        cdef size_t size = 3 * FRAME_HEADER + len(head) + len(data) + len(trailers)
+        cdef bytes frames = PyBytes_FromStringAndSize(NULL, size)
+        cdef uint8_t* p = <uint8_t*> PyBytes_AS_STRING(frames)
+        p = put_frame(p, head, FRAME_HEADERS, FLAG_END_HEADERS, stream_id)
+        p = put_frame(p, data, FRAME_DATA, 0, stream_id)
+        put_frame(p, trailers, FRAME_HEADERS, FLAG_END_HEADERS | FLAG_END_STREAM, stream_id)
+        self.send_window -= len(data)
+        self.expect_updates(len(data), True)
+        self.write(frames)
+
     cpdef int expect_updates(self, int64_t size, bint whole) except -1:
         """Count bytes that were sent. The client will send window updates for them.
 
@@ -137,6 +149,13 @@ cdef class Flow:
         """
         self.due_updates += 2 * whole + size // USUAL_UPDATE
         return 0
+
+
+cdef uint8_t* put_frame(uint8_t* p, bytes payload, uint8_t kind, uint8_t flags, uint32_t stream_id) noexcept:
+    """Write a frame, and return its end."""
+    put_frame_header(p, len(payload), kind, flags, stream_id)
+    memcpy(p + FRAME_HEADER, PyBytes_AS_STRING(payload), len(payload))
+    return p + FRAME_HEADER + len(payload)
 
 
 cdef bytes window_update(uint32_t stream_id, int64_t increment):

@@ -11,7 +11,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 from google.protobuf.message import DecodeError, Message
@@ -21,9 +21,13 @@ from liftbridge.grpc_messages import message_frame
 
 from .context import CallContext, Frames, Request
 from .errors import Status, StatusCode, rpc_error, status_of
+from .headers import RequestHead
 from .inline_calls import Begin, InlineCall
 from .peer_calls import RawCall, RawHandler, RawService
 from .stream import Stream
+
+if TYPE_CHECKING:
+    from .connection import Connection
 
 logger = logging.getLogger("liftbridge.rpc")
 
@@ -134,7 +138,7 @@ class Method:
         if timeout is not None and timeout <= 0:
             return False
         assert self._begin is not None, f"{self._name} needs a task"
-        call = stream.pending = InlineCall(self, stream)
+        call = stream.pending = InlineCall(self, stream.connection, stream.id, stream.head, stream)
         try:
             if self._guard is not None:
                 message = self._decode(data)
@@ -150,6 +154,22 @@ class Method:
             return False
         stream.release()
         call.wait()
+        return True
+
+    def begin_whole(self, connection: "Connection", stream_id: int, head: RequestHead, data: bytes) -> bool:
+        """Do as `begin` does, for a call that has no stream yet. A guard needs one."""
+        if self._begin is None or self._guard is not None or head.refusal is not None:
+            return False
+        if head.timeout is not None and head.timeout <= 0:
+            return False
+        call = InlineCall(self, connection, stream_id, head, None)
+        try:
+            if not self._begin(data, call):
+                return False
+        except Exception as error:
+            call.fail(error)
+        if not call.ended:
+            call.wait()
         return True
 
     def _admit(self, stream: Stream, context: CallContext, message: "Message | None") -> None:

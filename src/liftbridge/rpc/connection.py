@@ -26,6 +26,7 @@ import trio
 
 from liftbridge import http2
 from liftbridge._wire import Flow, RequestReader
+from liftbridge.grpc_messages import PREFIX_SIZE
 from liftbridge.http2 import ConnectionFailure, ErrorCode, StreamFailure
 from liftbridge.poller import read_ready
 from liftbridge.sockets import BROKEN, Turn, receive
@@ -88,6 +89,7 @@ class Connection:
         self._frames = RequestReader(
             self._streams, limits.max_frame_size, limits.connection_window, partial(_too_long, limits)
         )
+        self._frames.on_whole_call = self._on_whole_call
         self._undecided: dict[int, Method] = {}  # calls of the current read that may be served without a task
         self._reset_streams: OrderedDict[int, None] = OrderedDict()  # ended by the server first
         self._highest_stream = 0
@@ -485,7 +487,7 @@ class Connection:
         last = bool(flags & http2.END_STREAM)
         if stream_id > self._highest_stream:
             self._highest_stream = stream_id
-            self._open(stream_id, block, last=last)
+            self._open(stream_id, self._decode_head(stream_id, block), last=last)
             return
         stream = self._streams.get(stream_id)
         try:
@@ -503,12 +505,59 @@ class Connection:
         if stream_id not in self._reset_streams:
             raise ConnectionFailure(ErrorCode.STREAM_CLOSED, "HEADERS for a stream that has ended")
 
-    def _open(self, stream_id: int, block: bytes, *, last: bool) -> None:
-        """Start the handler of a call, or answer at once."""
+    def _decode_head(self, stream_id: int, block: bytes) -> headers.RequestHead:
         try:
-            head = self._decoder.request(block)
+            return self._decoder.request(block)
         except headers.MalformedHeaders as error:
             raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
+
+    def _on_whole_call(self, stream_id: int, block: bytes, request: bytes) -> bool:
+        """Handle the HEADERS of a unary call whose request is in the next frame. Returns whether that frame
+        is handled too. The call then has a stream only if it has to wait."""
+        limits = self.limits
+        if not (
+            self._highest_stream < stream_id <= self._accepted_stream
+            and stream_id & 1
+            and self._timeouts.has_settings
+            and not self._internal
+            and len(block) <= limits.max_header_list_size
+            and len(request) <= limits.max_request_message
+            and len(self._streams) < limits.max_concurrent_streams
+        ):
+            self._handle(http2.HEADERS, http2.END_HEADERS, stream_id, block)
+            return False
+        self._highest_stream = stream_id
+        try:
+            head = self._decode_head(stream_id, block)
+            method = self._methods.get(head.path)
+            if method is not None and method.begin_whole(self, stream_id, head, request):
+                self.flow.give_back(PREFIX_SIZE + len(request))
+                return True
+            self._open(stream_id, head, last=False)
+        except StreamFailure as failure:
+            self._fail_stream(failure)
+        return False
+
+    def respond_without_stream(self, stream_id: int, data: bytes) -> bool:
+        """End a call that has no stream with its response. Returns False, without effect, if the client has
+        no room for it."""
+        flow, size = self.flow, len(data)
+        if size > self._peer_initial_window or size > flow.frame_size or size > flow.send_room():
+            return False
+        flow.respond(stream_id, self.header_prefix() + headers.RESPONSE_HEADERS, data, headers.TRAILERS_OK)
+        if not self._streams:
+            self._timeouts.idle_since = self._timeouts.last_received
+        return True
+
+    def add_stream(self, stream_id: int, head: headers.RequestHead) -> Stream:
+        """Return a stream for a call that has begun without one."""
+        stream = self._streams[stream_id] = Stream(self.flow, stream_id, self, head, self._peer_initial_window)
+        stream.ended = True
+        self._timeouts.idle_since = None
+        return stream
+
+    def _open(self, stream_id: int, head: headers.RequestHead, *, last: bool) -> None:
+        """Start the handler of a call, or answer at once."""
         if stream_id > self._accepted_stream:
             raise StreamFailure(stream_id, ErrorCode.REFUSED_STREAM, _SHUTTING_DOWN)
         if len(self._streams) >= self.limits.max_concurrent_streams:

@@ -9,7 +9,10 @@ Then the handler serves the call in a task as usual. It declines everything exce
 A task would notice some events by being cancelled: its deadline (`Deadlines`), a reset by the client, the end
 of the server or of the connection. An inline call gets one call of `on_end` instead.
 
-Invariants: an inline call is the `pending` call of its stream from beginning to end. It ends once.
+A call that arrives in two frames, and is answered while it is read, needs no `Stream` either. It gets one when
+it has to wait, or fails.
+
+Invariants: an inline call with a stream is the `pending` call of that stream until its end. It ends once.
 """
 
 from __future__ import annotations
@@ -23,10 +26,12 @@ from typing import TYPE_CHECKING, TypeAlias
 import trio
 
 from .errors import Status, StatusCode, status_of
+from .headers import RequestHead
 from .stream import Stream
 
 if TYPE_CHECKING:
     from .call import Method
+    from .connection import Connection
 
 Begin: TypeAlias = Callable[[bytes, "InlineCall"], bool]
 """Gets the undecoded request and the call. Returns whether it accepts the call, or raises an
@@ -40,32 +45,47 @@ class InlineCall:
     end of the call. `on_late`, if set, returns the text for a caller whose deadline has passed.
     """
 
-    __slots__ = ("_connection", "_deadline", "_method", "_stream", "ended", "on_end", "on_late", "timeout")
+    __slots__ = ("_connection", "_head", "_id", "_method", "_stream", "ended", "on_end", "on_late", "timeout")
 
-    def __init__(self, method: Method, stream: Stream) -> None:
+    def __init__(
+        self, method: Method, connection: Connection, stream_id: int, head: RequestHead, stream: Stream | None
+    ) -> None:
         self._method = method
+        self._connection = connection
+        self._id = stream_id
+        self._head = head
         self._stream = stream
-        self._connection = stream.connection
-        self.timeout = stream.head.timeout
-        self._deadline = math.inf if self.timeout is None else stream.started + self.timeout
+        self.timeout = head.timeout
         self.on_end: Callable[[], None] | None = None
         self.on_late: Callable[[], str] | None = None
         self.ended = False
 
+    def _own_stream(self) -> Stream:
+        if self._stream is None:
+            self._stream = self._connection.add_stream(self._id, self._head)
+            self._stream.pending = self
+        return self._stream
+
     def wait(self) -> None:
         """The handler has accepted the call but not ended it. From now on, the deadline applies."""
-        if self._deadline != math.inf and not self.ended:
-            self._connection.deadlines.add(self._deadline, self)
+        if not self.ended:
+            stream = self._own_stream()
+            if self.timeout is not None:
+                self._connection.deadlines.add(stream.started + self.timeout, self)
 
     def respond(self, frame: bytes) -> None:
         """End with OK and one response, serialized and length-prefixed. No effect after the end."""
         if self.ended:
             return
-        if self._stream.respond_at_once(frame):
-            self._end()
+        if self._stream is None and self._connection.respond_without_stream(self._id, frame):
+            self._leave()
+            return
+        stream = self._own_stream()
+        if stream.respond_at_once(frame):
+            self._end(stream)
             return
         self._leave()  # the client has no room yet, and only a task can wait
-        stream, context = self._stream, self._connection.context_of(self._stream)
+        context = self._connection.context_of(stream)
         send = partial(stream.respond, frame)
         self._connection.start_task(stream, partial(self._method.supervise, stream, context, send))
 
@@ -85,23 +105,25 @@ class InlineCall:
         """End with `status`, or silently if it is None. No effect after the end."""
         if self.ended:
             return
+        stream = self._own_stream()
         if status is None:
-            self._stream.finished = True
-            self._stream.release()
+            stream.finished = True
+            stream.release()
         else:
-            self._stream.finish(status)
-        self._end()
+            stream.finish(status)
+        self._end(stream)
 
-    def _end(self) -> None:
+    def _end(self, stream: Stream) -> None:
         self._leave()
-        self._connection.call_ended(self._stream)
+        self._connection.call_ended(stream)
 
     def _leave(self) -> None:
         self.ended = True
         stream = self._stream
-        stream.pending = None
-        if stream.over is not None:
-            stream.over()
+        if stream is not None:
+            stream.pending = None
+            if stream.over is not None:
+                stream.over()
         if self.on_end is not None:
             self.on_end()
             self.on_end = None

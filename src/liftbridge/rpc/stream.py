@@ -226,13 +226,13 @@ class Stream(CallStream):
         if self.responding or size > self.room:
             return False
         self.send_window -= size
-        flow.send_window -= size
-        flow.expect_updates(size, True)
         self.responding = True
         if size <= flow.frame_size:
-            head = self.connection.header_prefix() + headers.RESPONSE_HEADERS
-            self._end(http2.whole_response(self.id, head, data, trailers))
+            flow.respond(self.id, self.connection.header_prefix() + headers.RESPONSE_HEADERS, data, trailers)
+            self._end(b"")
         else:
+            flow.send_window -= size
+            flow.expect_updates(size, True)
             frames = data_frames(self.id, data, flow.frame_size)
             self._end(self.response_headers() + frames + self._headers_frame(trailers, last=True))
         return True
@@ -311,7 +311,8 @@ class Stream(CallStream):
             # The client does not have to send the rest (RFC 9113, 8.1).
             last_frames += http2.rst_stream(self.id, ErrorCode.NO_ERROR)
             self.connection.reset_by_server(self.id)
-        self.flow.write(last_frames)
+        if last_frames:
+            self.flow.write(last_frames)
         self.release()
 
     def response_headers(self) -> bytes:
