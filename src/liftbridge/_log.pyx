@@ -524,6 +524,12 @@ cdef int _raise_for(window* w, path) except -1:
     raise OSError(w.error, os.strerror(w.error), str(path))  # EAGAIN becomes BlockingIOError
 
 
+cdef enum:
+    SMALL_WRITE = 2048
+    MANY_SMALL_SYNCS = 256
+    AHEAD_OF_SMALL_WRITES = 262144
+
+
 cdef class Segment:
     """An open segment with its sparse index.
 
@@ -568,6 +574,7 @@ cdef class Segment:
     cdef bint after_hole
     cdef uint64_t preallocate             # maximum space to allocate after the data
     cdef uint64_t allocated               # end of the allocated space
+    cdef uint32_t small_syncs             # how many small writes in a row came after a sync
     cdef index_entry* index
     cdef size_t index_count
     cdef size_t index_capacity
@@ -772,7 +779,11 @@ cdef class Segment:
         """Write batches after the data. The caller then adds them to the index."""
         cdef int error, cut = 0
         with nogil:
-            if self.end + length > self.allocated and self.preallocate:
+            if length > SMALL_WRITE:
+                self.small_syncs = 0
+            elif self.synced_offset == self.next_offset and self.small_syncs < MANY_SMALL_SYNCS:
+                self.small_syncs += 1
+            if self.end + length > self.allocated and (self.preallocate or self.small_syncs == MANY_SMALL_SYNCS):
                 self._allocate(self.end + length)
             error = write_all(self.fd, data, length, self.end)
             if error:
@@ -784,13 +795,17 @@ cdef class Segment:
         return 0
 
     cdef void _allocate(self, uint64_t needed) noexcept nogil:
-        """Allocate space after the data, at most as much as there is data, so that small files stay small."""
-        cdef uint64_t ahead = self.end if self.end < self.preallocate else self.preallocate
+        """Allocate space after the data, at most as much as there is data, so that small files stay small.
+
+        A sync of a file that has not grown needs no commit of the file system's journal. That halves the time for small
+        writes, so they get some space without a setting. Large writes would become slower.
+        """
+        cdef uint64_t ahead = min(self.end, self.preallocate or <uint64_t> AHEAD_OF_SMALL_WRITES)
         cdef uint64_t start = self.allocated if self.allocated > self.end else self.end
         if allocate_to(self.fd, start, needed + ahead) == 0:
             self.allocated = needed + ahead
         else:
-            self.preallocate = 0  # the write reports the error, if there is one
+            self.preallocate = self.small_syncs = 0  # the write reports the error, if there is one
 
     def set_preallocation(self, uint64_t most):
         """Set how many bytes may be allocated after the data. 0 for none."""
@@ -799,7 +814,7 @@ cdef class Segment:
     def trim(self):
         """Free the allocated space after the data. Raises OSError."""
         cdef int error
-        self.preallocate = 0
+        self.preallocate = self.small_syncs = 0
         if self.allocated > self.end:
             error = truncate_to(self.fd, self.end)
             if error:
