@@ -128,6 +128,8 @@ class Chaos:
                 self.findings += objects.check()
             self.findings += scene.assignments.findings
             self.counts["calls that grpcio never ended"] += scene.stuck
+            self.counts["stored directly"] += scene.copies
+            self.counts["in overlapping streams"] += scene.shared
             self.counts["epochs of groups"] += len(scene.assignments.served)
         self._clean_up()
         self.findings += [

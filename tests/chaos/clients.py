@@ -48,6 +48,8 @@ class Scene:
         history: of the stream.
         cursors, names: what was done to cursors, and to streams that come and go.
         assignments: which member of a group has read the stream.
+        copies: how many messages that leaders had stored directly were seen on NATS.
+        shared: how many messages were read from a second stream on the subject.
         over: set when they are to end; `stuck` of them did not.
     """
 
@@ -61,6 +63,8 @@ class Scene:
     names: Objects = field(default_factory=lambda: Objects("name", False, name))
     assignments: Assignments = field(default_factory=Assignments)
     over: threading.Event = field(default_factory=threading.Event)
+    copies: int = 0
+    shared: int = 0
     stuck: int = 0
 
     @property
@@ -133,6 +137,8 @@ def produce_nats(scene: Scene, who: str) -> None:
                     client.publish(scene.stream, envelope(message))
                 while sent:
                     ack = ack_of(client.receive())
+                    if ack.stream != scene.stream:
+                        continue  # that of `share_subject`
                     sent.discard(ack.correlationId.encode())
                     if ack.ackError == api_pb2.Ack.OK:
                         scene.history.acks(ack.correlationId.encode(), ack.offset)
@@ -299,6 +305,45 @@ def change_streams(scene: Scene, who: str) -> None:
                 scene.names.ends(operation, "done")
 
 
+def share_subject(scene: Scene, who: str) -> None:
+    """Record the subject in a second stream now and then, which must store no message twice. Meanwhile,
+    leaders store nothing directly."""
+    chance, number = scene.chance(who), 0
+    while not scene.over.wait(chance.uniform(2, 15)):
+        number += 1
+        stream = f"{scene.stream}-shared{number}"
+        with contextlib.suppress(grpc.RpcError), _leader(scene, chance, scene.stream) as api:
+            request = api_pb2.CreateStreamRequest(name=stream, subject=scene.stream, replicationFactor=2)
+            api.CreateStream(request, timeout=CHANGE_SECONDS)
+            scene.over.wait(chance.uniform(0.2, 3))
+            with _leader(scene, chance, stream) as leader:
+                newest = described(leader, stream).highWatermark
+                values = [each.value for each in piece(leader, stream, 0, newest)] if newest >= 0 else []
+            scene.shared += len(values)
+            if len(set(values)) != len(values):
+                scene.history.fails(f"{stream} has messages twice that were sent once")
+        while not _delete(scene, chance, stream) and not scene.over.wait(scene.again):
+            pass
+
+
+def _delete(scene: Scene, chance: random.Random, stream: str) -> bool:
+    """Try to delete a stream; whether it is gone."""
+    try:
+        with scene.network.client(chance.choice(scene.network.all)) as api:
+            api.DeleteStream(api_pb2.DeleteStreamRequest(name=stream), timeout=CHANGE_SECONDS)
+    except grpc.RpcError as error:
+        return error.code() == grpc.StatusCode.NOT_FOUND
+    return True
+
+
+def count_copies(scene: Scene, who: str) -> None:
+    """Count the messages on the subject that leaders have stored directly."""
+    while not scene.over.wait(scene.again):
+        with contextlib.suppress(OSError), NatsSocket(scene.network.nats_port, scene.stream) as client:
+            while not scene.over.is_set():
+                scene.copies += bool(api_pb2.Message.FromString(client.receive()[8:]).copyOf)
+
+
 def take_part(scene: Scene, who: str) -> None:
     """Read the stream as a member of a group, whenever it is one's turn."""
     chance, newest = scene.chance(who), 0
@@ -347,6 +392,8 @@ PRODUCERS_AND_READERS: Sequence[Client] = (
     use_cursors,
     change_streams,
     change_streams,
+    share_subject,
+    count_copies,
     take_part,
     take_part,
 )

@@ -203,3 +203,19 @@ def test_preallocated_space_is_limited(tmp_path):
     log.writer.append(numbered(90, 3))
     log.close()
     assert segments(tmp_path)[-1].stat().st_size == log.segments.active.end
+
+
+@pytest.mark.parametrize(("synced", "ahead"), [(True, True), (False, False)])
+def test_many_small_synced_writes_get_space_ahead_without_a_setting(tmp_path, unsynced, synced, ahead):
+    log = open_log(tmp_path, segment_max_bytes=1 << 20)
+    for n in range(300):
+        log.writer.append(numbered(n, 1))
+        if synced:
+            log.writer.sync()
+    (path,) = segments(tmp_path)
+    assert (path.stat().st_size > log.segments.active.end) == ahead
+    recovered = open_log(tmp_path, segment_max_bytes=1 << 20)
+    assert (recovered.next_offset, recovered.truncated_bytes, recovered.damage) == (300, 0, ())
+    recovered.close()
+    log.close()
+    assert path.stat().st_size == log.segments.active.end

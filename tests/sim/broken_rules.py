@@ -434,6 +434,15 @@ def new_leader_forgets_lanes():
 
 
 @cluster
+def copy_stored_by_the_next_leader():
+    """A returning copy is stored again after a change of leaders."""
+
+    @around(Replica, "_is_own")
+    def is_own(original, self, copy):
+        return original(self, copy) and copy.epoch == self.epoch
+
+
+@cluster
 def ids_stay_after_a_truncation():
     """A replica knows the ids of messages that were truncated."""
     MessageIds.truncate = lambda self, offset: None

@@ -16,6 +16,7 @@ QUICK = (
     "new-leader-forgets-ids",
     "copies-acked-early",
     "gap-accepted",
+    "copy-stored-by-the-next-leader",
     "same-leader-same-epoch",
     "shortest-log-leads",
 )

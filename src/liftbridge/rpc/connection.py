@@ -551,7 +551,9 @@ class Connection:
 
     def add_stream(self, stream_id: int, head: headers.RequestHead) -> Stream:
         """Return a stream for a call that has begun without one."""
-        stream = self._streams[stream_id] = Stream(self.flow, stream_id, self, head, self._peer_initial_window)
+        stream = self._streams[stream_id] = Stream(
+            self.flow, stream_id, self, head, self._peer_initial_window
+        )
         stream.ended = True
         self._timeouts.idle_since = None
         return stream

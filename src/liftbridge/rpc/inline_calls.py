@@ -9,8 +9,8 @@ Then the handler serves the call in a task as usual. It declines everything exce
 A task would notice some events by being cancelled: its deadline (`Deadlines`), a reset by the client, the end
 of the server or of the connection. An inline call gets one call of `on_end` instead.
 
-A call that arrives in two frames, and is answered while it is read, needs no `Stream` either. It gets one when
-it has to wait, or fails.
+A call that arrives in two frames, and is answered while it is read, needs no `Stream` either. It gets one
+when it has to wait, or fails.
 
 Invariants: an inline call with a stream is the `pending` call of that stream until its end. It ends once.
 """

@@ -31,6 +31,7 @@ from liftbridge.raft import Members, NodeId, Options, Raft, Snapshot, SnapshotMe
 from liftbridge.sim.cluster_broker import Broker, Settings
 from liftbridge.sim.cluster_checks import ClusterChecks, HopelessError
 from liftbridge.sim.cluster_clients import Consumer, Producer, leads
+from liftbridge.sim.cluster_direct import DirectProducer
 from liftbridge.sim.cluster_faults import PROFILES, TURNS, Faults
 from liftbridge.sim.cluster_machine import Decoded, MetadataMachine
 from liftbridge.sim.cluster_messages import Ack, Publish
@@ -295,6 +296,7 @@ def run(
     counts = (
         ("reads", cluster.checks.reads),
         ("copies recognised", cluster.checks.copies),
+        ("stored directly", cluster.checks.direct),
         ("leaders", sum(len(story.made) for story in cluster.checks.stories.values())),
         ("unclean elections", cluster.checks.unclean),
         ("acked by a leader alone and lost", cluster.checks.lost),
@@ -376,6 +378,12 @@ class _Run:
                 name += 1
                 pause = random.choice((30, 100)) * MILLISECOND
                 self.cluster.consumers.append(Consumer(self.cluster, name, where, pause=pause))
+        policies = ("all", "all", "leader", "none")
+        self.cluster.producers.append(
+            DirectProducer(
+                self.cluster, name + 1, (stream_id, 0), depth=2, pause=100 * MILLISECOND, policies=policies
+            )
+        )
 
     def trouble(self, seconds: float | None) -> None:
         """Run with faults."""

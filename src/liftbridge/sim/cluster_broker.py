@@ -42,6 +42,7 @@ from liftbridge.sim.cluster_machine import MetadataMachine
 from liftbridge.sim.cluster_messages import (
     Beat,
     BeatAnswer,
+    Copy,
     Fetch,
     FetchCursor,
     FromLeader,
@@ -53,6 +54,7 @@ from liftbridge.sim.cluster_messages import (
     Question,
     Refresh,
     Refreshed,
+    Request,
     ToLeader,
 )
 from liftbridge.sim.cluster_replica import Replica
@@ -667,6 +669,8 @@ _FOR_REPLICAS: dict[type, Callable[[Replica, int, Any], None]] = {
     FromLeader: Replica.received,
     Publish: Replica.publish,
     PublishAll: Replica.publish_all,
+    Request: lambda replica, _, request: request.take(replica, request.publish),
+    Copy: Replica.copied,
     Fetch: Replica.fetch,
     FetchCursor: Replica.cursor,
 }

@@ -122,6 +122,7 @@ class ClusterChecks:
         lost: number of lost messages that only a leader had acked.
         reads: number of records read.
         copies: number of acked messages that were not stored again.
+        direct: number of messages that leaders have taken directly.
     """
 
     def __init__(self, world: World, lease: int) -> None:
@@ -131,6 +132,7 @@ class ClusterChecks:
         self.lost = 0
         self.reads = 0
         self.copies = 0
+        self.direct = 0
         self._world = world
         self._lease = lease
         self._brokers: dict[str, Broker] = {}

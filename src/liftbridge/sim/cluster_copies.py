@@ -1,8 +1,8 @@
 """Checks that the committed log of a partition has each message once, whatever was sent again.
 
-Only messages with an id or a place count; others may be stored as often as they are sent. The messages of a
-lane are in order, and none is missing that its publisher waited for. What retention has removed may come
-again, because a replica that is filled later cannot know it.
+Only messages with an id or a place count, and those that a leader has stored directly; others may be stored
+as often as they are sent. The messages of a lane are in order, and none is missing that its publisher waited
+for. What retention has removed may come again, because a replica that is filled later cannot know it.
 
 Tests: tests/sim/test_sim_cluster.py.
 """
@@ -16,14 +16,16 @@ from liftbridge.sim.world import Violation
 
 
 class Committed:
-    """The committed messages of a partition that have an id or a place.
+    """The committed messages of a partition that must be there once.
 
     Attributes:
         removed: offset before which retention has removed messages on some replica.
+        direct: the first records of the messages that a leader has stored directly.
     """
 
     def __init__(self) -> None:
         self.removed = 0
+        self.direct: set[int] = set()
         self._batches: list[Stored] = []
         self._offsets: dict[int, int] = {}  # by the first record of a message
         self._numbers: dict[int, int] = {}  # of the last message, by lane
@@ -31,7 +33,7 @@ class Committed:
     def add(self, batches: Iterable[Stored]) -> None:
         """Add batches that are committed now. Raises Violation."""
         for batch in batches:
-            if not (batch.message_id or batch.place):
+            if not (batch.message_id or batch.place or self.direct.intersection(batch.records[:1])):
                 continue
             record, place = batch.records[0], batch.place
             before = self._offsets.get(record, -1)

@@ -8,8 +8,8 @@ Tests: tests/sim/test_sim_cluster.py.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from liftbridge.metadata.comparison import Position
 from liftbridge.metadata.controller_decisions import HeartbeatResult
@@ -126,6 +126,22 @@ class PublishAll(NamedTuple):
 
     where: PartitionKey
     messages: Sequence[Publish]
+
+
+class Request(NamedTuple):
+    """A client's message to one broker, which calls `take` with its replica."""
+
+    where: PartitionKey
+    publish: Publish
+    take: Callable[[Any, Publish], None]
+
+
+class Copy(NamedTuple):
+    """The copy of a message that a leader has stored directly in `epoch`. NATS delivers it to `where`."""
+
+    where: PartitionKey
+    epoch: int
+    publish: Publish
 
 
 class Ack(NamedTuple):

@@ -31,6 +31,7 @@ from liftbridge.sim.cluster_checks import known
 from liftbridge.sim.cluster_messages import (
     OUT_OF_ORDER,
     Ack,
+    Copy,
     Cursor,
     Fetch,
     FetchCursor,
@@ -434,6 +435,15 @@ class Replica:
         """Handle messages of a connection in their order."""
         for publish in messages.messages:
             self.publish(client, publish)
+
+    def copied(self, client: int, copy: Copy) -> None:
+        """Handle a copy from NATS. Only other partitions than that of its mark store it."""
+        if not self._is_own(copy):
+            publish = copy.publish._replace(where=self.where, policy="none", expected=-1)
+            self.publish(client, publish._replace(message_id=publish.records[0]))
+
+    def _is_own(self, copy: Copy) -> bool:
+        return copy.publish.where == self.where
 
     def _find(self, publish: Publish) -> int:
         """Return the offset of a message that the log has, or NEXT or GAP."""

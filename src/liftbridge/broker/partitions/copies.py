@@ -84,7 +84,7 @@ class Copies(CopyQueue):
             self._reported = self.dropped
 
     async def drain(self) -> None:
-        """Wait until NATS has all copies. The caller sets a deadline, and then the log has what is missing."""
+        """Wait until NATS has all copies. If this is cancelled, it logs how many may be missing."""
         try:
             while self.count:
                 self._confirmed = trio.Event()

@@ -11,10 +11,11 @@ The result has to be that of the trip. So a message goes through NATS unless all
 | no other partition records the subject, and the stream has no load-balance group | `is_only_recorder` |
 | all servers know the marks of copies | `enable` |
 | the leader receives from NATS, has its lease, and is not about to hand over | `Leading.admits` |
-| all earlier messages of this server have arrived, and NATS has shown that it delivers such messages | `DirectPath` |
+| all earlier messages of this server have arrived | `DirectPath` |
+| NATS has just shown that it delivers a message of this subject and size | `DirectPath` |
 | NATS keeps up with the copies | `CopyQueue` |
 
-The last two are in `native/wire_direct.pxi`.
+`DirectPath` and `CopyQueue` are in `native/wire_direct.pxi`.
 
 NATS delivers the copy to the leader, too. Its mark names the partition, and every leader of that partition
 drops it, also a later one. If the log of a later leader lacks the message, it was lost with its leader, like

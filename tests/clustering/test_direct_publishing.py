@@ -1,0 +1,49 @@
+"""Leaders of replicated partitions store messages directly, and no later leader stores their copies."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+from calls import TIMEOUT, NatsClient, create, publish
+from servers import Servers, until, values
+
+from liftbridge.proto import api_pb2
+
+
+@pytest.fixture
+def three(tmp_path):
+    with Servers(tmp_path, 3) as servers:
+        yield servers
+
+
+def test_next_leader_drops_the_copies_of_the_last_one(three):
+    create(three.any_api(), "orders", replicationFactor=3)
+    leader = three.leader_of("orders")
+    api, numbers, sent = leader.api(), itertools.count(), []
+    with NatsClient(three.nats.url) as nats:
+        arrived = nats.subscribe("orders")
+
+        def publish_for_copy():
+            sent.append(b"%d" % next(numbers))
+            publish(api, "orders", sent[-1], ackPolicy=api_pb2.ALL)
+            data = arrived.get(timeout=TIMEOUT).data
+            return data if api_pb2.Message.FromString(data[8:]).copyOf else None
+
+        copy = until(publish_for_copy)
+        assert leader.stop() == 0
+        successor = three.leader_of("orders")
+        publish(successor.api(), "orders", b"new leader", ackPolicy=api_pb2.ALL)
+        nats.publish("orders", copy, b"end")
+    assert values(successor.api(), "orders", len(sent) + 2) == [*sent, b"new leader", b"end"]
+
+
+def test_server_that_does_not_lead_sends_messages_through_nats(three):
+    create(three.any_api(), "orders", replicationFactor=3)
+    leader = three.leader_of("orders")
+    api = next(server for server in three.all if server is not leader).api()
+    with NatsClient(three.nats.url) as nats:
+        arrived = nats.subscribe("orders")
+        for offset in range(20):
+            assert publish(api, "orders", b"v", ackPolicy=api_pb2.ALL).offset == offset
+            assert not api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).copyOf

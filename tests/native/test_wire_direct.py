@@ -1,0 +1,196 @@
+"""Publish calls that add messages to a sink directly, and the queue of their copies."""
+
+import re
+
+import pytest
+
+from liftbridge._wire import (
+    MAX_UNCONFIRMED_BYTES,
+    AckRouter,
+    CopyQueue,
+    DirectPath,
+    NatsParser,
+    Outgoing,
+    PartitionSink,
+    RouteTable,
+    StreamRoute,
+    Turn,
+    copy_mark,
+)
+from liftbridge.grpc_messages import message_frame
+from liftbridge.log import BatchBuilder
+from liftbridge.proto import api_pb2
+
+FUTURE = 1 << 62  # so that no path is idle
+
+
+class Wire(Outgoing):
+    """Keeps what is sent to NATS."""
+
+    def __init__(self, turn):
+        self.written = b""
+        self.max_message = self.limit = 1 << 20
+        self.begin(-1)
+
+    def queue(self, data):
+        self.written += data
+
+    def take(self):
+        """Return the payloads since the last call."""
+        payloads = []
+        while line := re.match(rb"PUB \S+ (\d+)\r\n", self.written):
+            end = line.end() + int(line[1])
+            payloads.append(self.written[line.end() : end])
+            self.written = self.written[end + 2 :]
+        assert not self.written
+        return payloads
+
+
+class Copies(CopyQueue):
+    def wake(self):
+        pass
+
+
+class Leader:
+    """A partition and a call for it, whose first message has come back from NATS."""
+
+    def __init__(self, first=b"", max_message_bytes=1 << 20):
+        turn = Turn()
+        self.wire, self.admitted = Wire(turn), True
+        self.copies = Copies(turn, self.wire)
+        self.copies.enabled = True
+        self.sink = PartitionSink(
+            self,
+            stream=b"s",
+            base_subject=b"s",
+            builder=BatchBuilder(),
+            next_offset=0,
+            last_timestamp=0,
+            max_message_bytes=max_message_bytes,
+            batch_max_messages=1 << 20,
+            check_offsets=False,
+            mark=copy_mark(bytes(16), 0),
+        )
+        self.sink.path = DirectPath(self.copies, 7)
+        self.parser = NatsParser()
+        self.parser.attach(1, self.sink)
+        table, route = RouteTable(self.copies), StreamRoute(b"s", b"s", 1, False)
+        table.put(route)
+        route.sinks[0] = self.sink
+        self.call = AckRouter(b"ack").open(self, table, self.wire)
+        self.deliver(*self.publish(first))
+
+    def admits(self):
+        return self.admitted
+
+    def on_messages(self):
+        pass
+
+    def publish(self, *values):
+        """Return what NATS gets."""
+        requests = [api_pb2.PublishRequest(stream="s", value=value) for value in values]
+        self.call.feed(b"".join(message_frame(each.SerializeToString()) for each in requests))
+        self.wire.write(self.call.take_publishes())
+        return self.wire.take()
+
+    def is_direct(self, value=b""):
+        (payload,) = self.publish(value)
+        return is_copy(payload)
+
+    def deliver(self, *payloads):
+        for payload in payloads:
+            self.parser.feed(b"MSG s 1 %d\r\n%s\r\n" % (len(payload), payload))
+        assert self.parser.hand_out(FUTURE) is None
+
+
+def is_copy(payload):
+    return bool(api_pb2.Message.FromString(payload[8:]).copyOf)
+
+
+@pytest.fixture(autouse=True)
+def _clock_stands_still(monkeypatch):
+    monkeypatch.setattr("time.time_ns", lambda: FUTURE)
+
+
+def test_copy_that_returns_is_dropped_and_counted():
+    leader = Leader()
+    leader.deliver(*leader.publish(b"a", b"b"))
+    counts = leader.sink.counts
+    assert (leader.sink.builder.count, counts.messages_received, counts.copies_dropped) == (3, 3, 2)
+
+
+def test_path_opens_when_the_last_message_through_nats_has_arrived():
+    leader = Leader()
+    leader.admitted = False
+    first, second = leader.publish(b"a", b"b")
+    leader.admitted = True
+    leader.deliver(first)
+    (third,) = leader.publish(b"c")
+    leader.deliver(second)
+    assert not is_copy(third)
+    assert not leader.sink.path.is_open
+    leader.deliver(third)
+    assert leader.is_direct()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda leader: setattr(leader.copies, "enabled", False),
+        lambda leader: setattr(leader.copies, "late", True),
+        lambda leader: setattr(leader, "admitted", False),
+        lambda leader: leader.copies.lose(),
+        lambda leader: leader.sink.path.close(),
+    ],
+)
+def test_message_goes_through_nats_after_a_change(change):
+    leader = Leader()
+    change(leader)
+    assert not leader.is_direct()
+
+
+def test_idle_path_asks_nats_again(monkeypatch):
+    leader = Leader()
+    monkeypatch.setattr("time.time_ns", lambda: FUTURE + 2_000_000_000)
+    assert not leader.is_direct()
+
+
+def test_message_that_is_larger_than_all_before_goes_through_nats_behind_the_copies():
+    leader = Leader()
+    assert [is_copy(each) for each in leader.publish(b"a", bytes(1000), b"b")] == [True, False, False]
+
+
+def test_mark_does_not_count_for_the_limit_of_the_stream():
+    leader = Leader()
+    leader.admitted = False
+    (plain,) = leader.publish(b"")
+    leader = Leader(max_message_bytes=len(plain))
+    assert leader.is_direct()
+    assert leader.sink.counts.messages_refused == 0
+
+
+def test_copies_take_limited_memory():
+    value = bytes(500_000)
+    leader = Leader(value)
+    assert not all(leader.is_direct(value) for _ in range(20))
+    assert MAX_UNCONFIRMED_BYTES - len(value) < leader.copies.size <= MAX_UNCONFIRMED_BYTES
+
+
+def test_only_unconfirmed_copies_are_sent_again():
+    leader = Leader()
+    leader.publish(b"confirmed")
+    size, count = leader.copies.size, leader.copies.count
+    unconfirmed = leader.publish(b"a", b"b")
+    leader.copies.confirm(size, count)
+    leader.copies.lose()
+    leader.copies.send()
+    assert (leader.wire.take(), leader.copies.repeated) == (unconfirmed, 2)
+
+
+def test_copy_above_a_lowered_limit_is_not_sent_again():
+    leader = Leader(bytes(1000))
+    first, _, last = leader.publish(b"a", bytes(1000), b"b")
+    leader.wire.max_message = 500
+    leader.copies.lose()
+    leader.copies.send()
+    assert (leader.wire.take(), leader.copies.dropped, leader.copies.count) == ([first, last], 1, 2)

@@ -1,0 +1,275 @@
+"""The direct path: a leader stores messages of its own clients first, and NATS gets copies afterwards."""
+
+import os
+import signal
+
+import grpc
+import pytest
+from calls import (
+    TIMEOUT,
+    NatsClient,
+    RequestQueue,
+    create,
+    fresh,
+    nullable,
+    publish,
+    publish_many,
+    read,
+    read_all,
+    refused,
+    take,
+    until,
+)
+from chaos.proxy import Proxies
+from harness import Nats, Server, freeze
+from nats_connections import reload
+from secured import Files
+
+from liftbridge.proto import api_pb2
+from liftbridge.proto.api_pb2 import Message, PublishRequest, PublishToSubjectRequest
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("direct")) as running:
+        yield running
+        assert "Traceback" not in running.log
+
+
+@pytest.fixture(scope="module")
+def api(server):
+    return server.api()
+
+
+@pytest.fixture(scope="module")
+def nats(server):
+    with NatsClient(server.nats_url) as client:
+        yield client
+
+
+def seen(arrived, count):
+    """The next messages of a NATS subscription."""
+    return [Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]) for _ in range(count)]
+
+
+def values_of(messages):
+    return [message.value for message in messages]
+
+
+def numbered(count, first=0):
+    return [b"%05d" % number for number in range(first, first + count)]
+
+
+def publish_until_direct(api, arrived, stream, **fields):
+    """Publish until NATS gets a copy. Returns how many messages that were."""
+    values = iter(numbered(1000))
+
+    def is_copy():
+        publish(api, stream, next(values), **fields)
+        return seen(arrived, 1)[0].copyOf
+
+    until(is_copy)
+    return int(next(values))
+
+
+def goes_through_nats(api, arrived, stream):
+    for value in numbered(20):
+        publish(api, stream, value)
+    return not any(message.copyOf for message in seen(arrived, 20))
+
+
+def test_messages_are_stored_once_and_reach_nats_in_order(api, nats):
+    stream = create(api)
+    arrived = nats.subscribe(stream)
+    values = numbered(50)
+    assert [publish(api, stream, value, key=b"k", headers={"h": b"v"}).offset for value in values] == [
+        *range(50)
+    ]
+    first, *others = messages = seen(arrived, 50)
+    assert values_of(messages) == values
+    assert {(each.key, each.headers["h"], each.subject) for each in messages} == {(b"k", b"v", stream)}
+    assert not first.copyOf, "NATS has to show first that it delivers the subject"
+    assert any(each.copyOf for each in others)
+    nats.publish(stream, b"behind the copies")
+    stored = read(api, stream, 51)
+    assert values_of(stored) == [*values, b"behind the copies"]
+    assert {(each.key, each.subject, each.copyOf) for each in stored[:50]} == {(b"k", stream, b"")}
+
+
+@pytest.mark.parametrize("suffix", ["", ".*", ".>"])
+def test_stream_with_a_wildcard_has_a_direct_path(api, nats, suffix):
+    base = fresh()
+    stream = create(api, subject=base + suffix)
+    count = publish_until_direct(api, nats.subscribe(base + suffix), stream)
+    assert values_of(read_all(api, stream)) == numbered(count)
+
+
+def test_call_with_many_partitions_keeps_the_order_of_each(api, nats):
+    stream = create(api, partitions=3)
+    arrived = nats.subscribe(f"{stream}.2")
+    requests = RequestQueue()
+    answers = api.PublishAsync(iter(requests), timeout=TIMEOUT)
+    values = numbered(9000)
+    for first in range(0, 9000, 900):
+        for number in range(first, first + 900):
+            requests.send(stream=stream, partition=number % 3, value=values[number] + bytes(1000))
+        assert not any(answer.HasField("asyncError") for answer in take(answers, 900))
+    requests.close()
+    assert list(answers) == []
+    for partition in range(3):
+        assert [each.value[:5] for each in read_all(api, stream, partition)] == values[partition::3]
+    messages = seen(arrived, 3000)
+    assert [each.value[:5] for each in messages] == values[2::3]
+    assert any(each.copyOf for each in messages)
+
+
+def test_direct_message_does_not_overtake_one_that_goes_through_nats(api, nats):
+    stream = create(api)
+    count = publish_until_direct(api, nats.subscribe(stream), stream)
+    expected = []
+    for number in range(0, 300, 3):
+        by_subject, large, small = numbered(3, number)
+        large += bytes(100 * number)  # NATS has not shown yet that it takes this size
+        api.PublishToSubject(PublishToSubjectRequest(subject=stream, value=by_subject))
+        api.Publish(PublishRequest(stream=stream, value=large))
+        publish(api, stream, small)
+        expected += [by_subject, large, small]
+    assert values_of(read_all(api, stream))[count:] == expected
+
+
+def test_load_balance_group_is_left_to_nats(api, nats):
+    stream = create(api, group="workers")
+    assert goes_through_nats(api, nats.subscribe(stream), stream)
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "partitions"),
+    [("a", "a", 1), ("a", "*", 1), ("*", "a", 1), ("a.b", ">", 1), ("a.2", "a", 3)],
+)
+def test_subject_of_several_streams_is_left_to_nats_while_they_exist(api, nats, own, other, partitions):
+    base = fresh()
+    stream = create(api, subject=f"{base}.{own}")
+    arrived = nats.subscribe(f"{base}.{own}")
+    publish_until_direct(api, arrived, stream)
+    second = create(api, subject=f"{base}.{other}", partitions=partitions)
+    assert goes_through_nats(api, arrived, stream)
+    api.DeleteStream(api_pb2.DeleteStreamRequest(name=second), timeout=TIMEOUT)
+    publish_until_direct(api, arrived, stream)
+
+
+def test_direct_messages_are_checked_like_others(api, nats):
+    stream = create(api, optimisticConcurrencyControl=nullable(True))
+    count = publish_until_direct(api, nats.subscribe(stream), stream, expectedOffset=-1)
+    with refused(grpc.StatusCode.UNKNOWN, "incorrect expected offset"):
+        publish(api, stream, expectedOffset=count + 1)
+    with refused(grpc.StatusCode.INVALID_ARGUMENT, "Nats-TTL"):
+        publish(api, stream, expectedOffset=-1, headers={"Nats-TTL": b"soon"})
+    with_id = {"expectedOffset": -1, "headers": {"Nats-Msg-Id": b"1"}}
+    acks = [publish(api, stream, **with_id) for _ in range(2)]
+    assert [(ack.offset, ack.duplicate) for ack in acks] == [(count, False), (count, True)]
+    api.SetStreamReadonly(api_pb2.SetStreamReadonlyRequest(name=stream, readonly=True), timeout=TIMEOUT)
+    with refused(grpc.StatusCode.FAILED_PRECONDITION, "readonly"):
+        publish(api, stream, expectedOffset=-1)
+
+
+def test_paused_partition_resumes_and_gets_its_direct_path_again(api, nats):
+    stream = create(api)
+    arrived = nats.subscribe(stream)
+    before = publish_until_direct(api, arrived, stream)
+    api.PauseStream(api_pb2.PauseStreamRequest(name=stream), timeout=TIMEOUT)
+    after = publish_until_direct(api, arrived, stream)
+    assert values_of(read_all(api, stream)) == numbered(before) + numbered(after)
+
+
+def test_clients_with_tls_and_authorization_take_the_direct_path(tmp_path):
+    files = Files(tmp_path / "files")
+    files.write_policy(*(f"p, ann, s, {action}" for action in ("CreateStream", "Publish")))
+    with Server(tmp_path / "server", files.config()) as server, NatsClient(server.nats_url) as nats:
+        api = server.api(files.credentials("ann"))
+        publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
+        with refused(grpc.StatusCode.PERMISSION_DENIED):
+            publish(server.api(files.credentials("bob")), "s")
+
+
+def test_stopping_server_sends_all_copies(tmp_path):
+    with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
+        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
+            api, arrived = server.api(), nats.subscribe("s")
+            publish_until_direct(api, arrived, create(api, "s"))
+            publish_many(api, "s", numbered(5000))
+            assert server.stop() == 0
+        assert values_of(seen(arrived, 5000)) == numbered(5000)
+        assert "may miss" not in server.log
+
+
+def test_stopping_server_says_how_many_copies_nats_has_not_confirmed(tmp_path):
+    with Nats(tmp_path / "nats") as shared:
+        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
+            api = server.api()
+            with NatsClient(shared.url) as nats:
+                publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
+            freeze(shared.process.pid)
+            publish(api, "s", b"00000")
+            assert server.stop() == 0
+        server.wait_log("subscribers on NATS may miss the last")
+
+
+@pytest.mark.parametrize("lost", ["copies", "confirmations"])
+def test_copies_are_sent_again_after_a_lost_connection_and_streams_store_them_once(tmp_path, lost):
+    """The stream of the same name in another cluster stands for all that this server knows nothing of."""
+    with Nats(tmp_path / "nats") as shared, Proxies(dict) as proxies, NatsClient(shared.url) as nats:
+        port = proxies.listen("nats", lambda: ("127.0.0.1", shared.port), "server")
+        config = {"nats.servers": [f"nats://127.0.0.1:{port}"]}
+        elsewhere = {"nats.servers": [shared.url], "clustering.namespace": "other"}
+        with (
+            Server(tmp_path / "server", config, embedded=False) as server,
+            Server(tmp_path / "other", elsewhere, embedded=False) as other,
+        ):
+            api, arrived = server.api(), nats.subscribe("s")
+            create(other.api(), "s")
+            count = publish_until_direct(api, arrived, create(api, "s"))
+            proxies.swallow(*(("server", "nats") if lost == "copies" else ("nats", "server")))
+            assert len(publish_many(api, "s", numbered(10, count))) == 10
+            if lost == "confirmations":
+                assert values_of(seen(arrived, 10)) == numbered(10, count)
+            proxies.reset("server", "nats")
+            proxies.heal_all()
+            while seen(arrived, 1)[0].value != numbered(10, count)[-1]:
+                pass
+            nats.publish("s", b"end")
+            assert values_of(read(other.api(), "s", count + 11)) == [*numbered(count + 10), b"end"]
+            assert [value for value in values_of(read_all(api, "s")) if value != b"end"] == numbered(
+                count + 10
+            )
+
+
+def test_messages_wait_for_nats_again_when_it_confirms_no_copies(tmp_path):
+    with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
+        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
+            api, arrived = server.api(), nats.subscribe("s")
+            count = publish_until_direct(api, arrived, create(api, "s"))
+            freeze(shared.process.pid)
+            sent = []
+            with refused(grpc.StatusCode.DEADLINE_EXCEEDED):
+                for value in numbered(90_000, count):
+                    sent.append(value)
+                    api.Publish(PublishRequest(stream="s", value=value), timeout=1)
+            os.kill(shared.process.pid, signal.SIGCONT)
+            assert values_of(seen(arrived, len(sent))) == sent
+            assert values_of(read(api, "s", count + len(sent)))[count:] == sent
+
+
+def test_subject_that_nats_refuses_later_closes_the_direct_path(tmp_path):
+    users = "no_auth_user: u\nauthorization {{ users = [{{user: u, password: p, permissions: {{ {} }} }}] }}"
+    with Nats(tmp_path / "nats", users.format("")) as shared, NatsClient(shared.url) as nats:
+        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
+            api = server.api()
+            publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
+            reload(shared, users.format('publish: { deny: "s" }'))
+            with refused(grpc.StatusCode.UNKNOWN, "does not permit"):
+                for value in numbered(90_000):
+                    publish(api, "s", value)
+            stored = len(read_all(api, "s"))
+            with refused(grpc.StatusCode.UNKNOWN, "does not permit"):
+                publish(api, "s", b"later")
+            assert len(read_all(api, "s")) == stored
