@@ -134,8 +134,8 @@ class LedPartitions:
         self._awaiting_lease: dict[Followers, None] = {}  # whose acks may wait for one
         # Since when a new high watermark has not been sent, the oldest first.
         self.untold: dict[Followers, float] = {}
-        self._committed_soon: trio.Event | None = None  # while the task waits for `untold`
-        self._committed_at = -math.inf  # the last commit of any partition
+        self._timer = trio.CancelScope()  # wakes the task that sends them
+        self._timer_due = math.inf
         self._committed_sent = -math.inf  # when followers were last told at once
 
     def begin(self, partition: ReplicaLog) -> Followers:
@@ -184,25 +184,22 @@ class LedPartitions:
     def tell_committed(self, followers: Followers, now: float) -> None:
         """Have the followers told of a new high watermark: at once after a pause, otherwise with the next
         batch or within COMMIT_SECONDS."""
-        before = followers.committed_at
-        followers.committed_at = self._committed_at = now
+        before, followers.committed_at = followers.committed_at, now
         if now - before >= COMMIT_SECONDS and now - self._committed_sent >= COMMIT_SECONDS:
             self._committed_sent = now
             followers.offer()
             return
+        # While batches follow each other, the timer is put off. That costs far less than letting it expire.
+        if not self.untold and not COMMIT_SECONDS / 2 < self._timer_due - now <= COMMIT_SECONDS:
+            self._timer.deadline = self._timer_due = now + COMMIT_SECONDS
         self.untold.setdefault(followers, now)
-        if self._committed_soon is not None:
-            self._committed_soon.set()
-            self._committed_soon = None
 
     async def tell_all_committed(self) -> None:
         """Send the high watermarks that no batch has taken along."""
         while True:
-            # While commits follow each other, a timer costs less than being woken by each.
-            if not self.untold and trio.current_time() >= self._committed_at + COMMIT_SECONDS:
-                self._committed_soon = trio.Event()
-                await self._committed_soon.wait()
-            await trio.sleep_until(next(iter(self.untold.values()), trio.current_time()) + COMMIT_SECONDS)
+            self._timer_due = next(iter(self.untold.values()), math.inf) + COMMIT_SECONDS
+            with trio.CancelScope(deadline=self._timer_due) as self._timer:
+                await trio.sleep_forever()
             await self._tell(trio.current_time() - COMMIT_SECONDS / 2)
 
     async def _tell(self, until: float) -> None:
