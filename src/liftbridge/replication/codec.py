@@ -446,7 +446,10 @@ class LeaderCodec:
 
     def decode_move(self, message: bytes) -> tuple[PartitionKey, FetchPosition] | None:
         """Decode the usual message in one step: the log of one partition has grown. Returns None, without any
-        effect, for all others. They are for `decode`."""
+        effect, for all others. They are for `decode`.
+
+        The result is the partition's previous fetch position, with the new offsets in it.
+        """
         if len(message) == _ONE_OFFSET.size:
             kind, alias, flags, next_offset = _ONE_OFFSET.unpack(message)
             before = self._stated.get(alias)
@@ -462,17 +465,8 @@ class LeaderCodec:
             return None
         if kind != _MOVES or not before.log_start <= next_offset <= MAX_NUMBER:
             return None
-        self._stated[alias] = fetch = FetchPosition(
-            before.broker,
-            before.broker_epoch,
-            before.leader_epoch,
-            before.session,
-            next_offset,
-            before.last_epoch,
-            synced_offset,
-            before.log_start,
-        )
-        return self._keys[alias], fetch
+        before.next_offset, before.synced_offset = next_offset, synced_offset
+        return self._keys[alias], before
 
     def _declare(self, message: bytes, position: int, update: FollowerUpdate) -> int:
         _, alias, stream, partition = _DECLARE.unpack_from(message, position)

@@ -3,8 +3,8 @@
 Each message has its leader epoch, and all except `Fence` have the session. So delayed data of an earlier
 session is recognised. `codec.py` has their encoding, which sends only changes within a session.
 
-Nobody changes a message. Those that each batch needs are not frozen, because a frozen dataclass takes five
-times as long to create.
+The messages that each batch needs are not frozen, because a frozen dataclass takes five times as long to
+create. Only `LeaderCodec.decode_move` changes one.
 
 Tests: tests/replication/test_replication_codec.py.
 """

@@ -25,6 +25,8 @@ class Progress:
     Attributes:
         broker_epoch, session: those of its newest fetch position.
         verified: whether its position was compared with the leader's log and matches.
+        steady: whether it is verified, has reached the start of the epoch, and was accepted since the metadata
+            last changed.
         next_offset, synced_offset, log_start: as in its last fetch position.
         sent_offset, sent_epoch: the end of the follower's log when all sent data has arrived: its next
             offset, and the epoch of its last batch.
@@ -38,6 +40,7 @@ class Progress:
     broker_epoch: int = 0
     session: int = 0
     verified: bool = False
+    steady: bool = False
     next_offset: int = 0
     synced_offset: int = 0
     log_start: int = 0
@@ -68,21 +71,25 @@ class Progress:
     def doubted(self, fetch: FetchPosition, now: float) -> None:
         """Its log diverges from the leader's. No part of it counts until it matches."""
         self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
-        self.verified = False
+        self.verified = self.steady = False
         self.last_fetch = now
         self.followed_at = max(self.followed_at, fetch.leader_time)
         self._mark_offset = None
 
     def stated(self, fetch: FetchPosition, end: int, durable: bool, now: float) -> None:
-        """Its log matches the leader's, which ends at `end`. The fetch position is not outdated."""
-        next_offset, synced_offset = fetch.next_offset, fetch.synced_offset
-        if not self.verified or fetch.session != self.session or fetch.broker_epoch != self.broker_epoch:
-            self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
-            self.verified = True
-            self.sent_offset, self.sent_epoch = next_offset, fetch.last_epoch
+        """Its log matches the leader's, which ends at `end`."""
+        if not self.verified or self.renewed(fetch):
+            self.sent_offset, self.sent_epoch = fetch.next_offset, fetch.last_epoch
             self._mark_offset = None
-        self.next_offset = next_offset
-        self.synced_offset = min(next_offset, synced_offset)
+        self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
+        self.verified = True
+        self.moved(fetch, end, durable, now)
+
+    def moved(self, fetch: FetchPosition, end: int, durable: bool, now: float) -> None:
+        """Its log matches the leader's, as it did before in this session."""
+        self.next_offset = self.synced_offset = fetch.next_offset
+        if fetch.synced_offset < self.next_offset:
+            self.synced_offset = fetch.synced_offset
         self.log_start = fetch.log_start
         self.last_fetch = now
         if fetch.leader_time > self.followed_at:

@@ -20,13 +20,19 @@ from .stream import Stream
 
 
 class RawCall:
-    """A call, as its handler sees it. The call ends when the handler returns."""
+    """A call, as its handler sees it. The call ends when the handler returns.
 
-    __slots__ = ("_stream", "context")
+    Attributes:
+        send_at_once: sends if there is room for everything; otherwise it returns False. No other task may be
+            sending.
+    """
+
+    __slots__ = ("_stream", "context", "send_at_once")
 
     def __init__(self, stream: Stream, context: CallContext) -> None:
         self._stream = stream
         self.context = context
+        self.send_at_once: Callable[[bytes], bool] = stream.send_at_once
 
     @property
     def last_received(self) -> float:
@@ -45,7 +51,13 @@ class RawCall:
     def set_on_messages(self, take: Callable[[list[bytes]], bool]) -> None:
         """Call `take` with messages directly after they are read, while `receive` waits. If it returns False,
         it has done nothing, and `receive` returns them."""
-        self._stream.intake = lambda batch: len(batch) if take(split(batch)) else 0
+
+        def intake(batch: bytes) -> int:
+            size = len(batch)
+            only = PREFIX.unpack_from(batch)[1] == size - PREFIX_SIZE
+            return size if take([batch[PREFIX_SIZE:]] if only else split(batch)) else 0
+
+        self._stream.intake = intake
 
     async def receive(self) -> list[bytes]:
         """Return all received messages, at least one; none at the end. Raises RpcFailedError."""
@@ -57,18 +69,11 @@ class RawCall:
         cancellation, none."""
         await self._stream.send(data)
 
-    def send_at_once(self, data: bytes) -> bool:
-        """Send if there is room for everything; otherwise return False. No other task may be sending."""
-        return self._stream.send_at_once(data)
-
 
 def split(batch: bytes) -> list[bytes]:
     """Split length-prefixed messages."""
-    size = len(batch)
-    if size and PREFIX.unpack_from(batch)[1] == size - PREFIX_SIZE:
-        return [batch[PREFIX_SIZE:]]
     messages: list[bytes] = []
-    position = 0
+    position, size = 0, len(batch)
     while position < size:
         _, length = PREFIX.unpack_from(batch, position)
         position += PREFIX_SIZE

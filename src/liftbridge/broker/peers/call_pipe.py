@@ -62,9 +62,10 @@ class Pipe(Protocol):
         """Send complete messages, and wait for space if necessary. Only one task may send, and none after a
         cancelled call. Raises LinkError."""
 
-    def send_at_once(self, data: bytes) -> bool:
-        """Send if there is space for all data. Otherwise do nothing and return False. No other task may be
-        sending."""
+    @property
+    def send_at_once(self) -> Callable[[bytes], bool]:
+        """Sends if there is space for all data. Otherwise it does nothing and returns False. No other task
+        may be sending."""
 
 
 class HandshakeMessages:
@@ -94,6 +95,7 @@ class AcceptedCall:
 
     def __init__(self, call: RawCall) -> None:
         self._call = call
+        self.send_at_once = call.send_at_once
 
     @property
     def last_received(self) -> float:
@@ -121,9 +123,6 @@ class AcceptedCall:
         except trio.ClosedResourceError as error:
             raise LinkError("the other server has ended it") from error
 
-    def send_at_once(self, data: bytes) -> bool:
-        return self._call.send_at_once(data)
-
 
 class DialedCall:
     """The end of the server that has opened the call, at `address`."""
@@ -131,6 +130,7 @@ class DialedCall:
     def __init__(self, address: tuple[str, int], connection: Connection, call: Call) -> None:
         self.address = address
         self._connection = connection
+        self.send_at_once = call.send_at_once
         self._call = call
 
     @property
@@ -158,9 +158,6 @@ class DialedCall:
             await self._call.send(data)
         except RpcError as error:
             raise LinkError(error.message) from error
-
-    def send_at_once(self, data: bytes) -> bool:
-        return self._call.send_at_once(data)
 
 
 _OPTIONS = {

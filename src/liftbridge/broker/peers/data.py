@@ -171,12 +171,14 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
             self._due.set()
 
     def _send_in_turn(self) -> None:
-        little = len(self._fetches) + len(self._forgotten) <= PARTITIONS_PER_SLICE
-        if self._due.is_set() or self._writing or not little or self._pipe.room < link_limits.MAX_RECORDS:
+        count = len(self._fetches) + len(self._forgotten)
+        if self._writing or self._due.is_set() or self._pipe.room < link_limits.MAX_RECORDS:
             self._due.set()
-        elif len(self._fetches) == 1 and not (self._forgotten or self._grant_due) and self._clock is None:
+        elif count == 1 and not (self._forgotten or self._grant_due) and self._clock is None:
             record = self._codec.fetch(*self._fetches.popitem())
             self._pipe.send_at_once(PREFIX.pack(0, len(record)) + record)
+        elif count > PARTITIONS_PER_SLICE:
+            self._due.set()
         elif records := self._records(idle=False):
             self._pipe.send_at_once(_joined(records))
 

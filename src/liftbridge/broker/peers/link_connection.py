@@ -109,6 +109,7 @@ class LinkConnection(Connection):
         self.writer = _Writer(turn, super().write)
         self.writer.begin(self._fd)
         self._call: LinkCall | None = None
+        self._now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
 
     async def call(
         self,
@@ -130,7 +131,7 @@ class LinkConnection(Connection):
         if not size:
             super()._take(received)
             return
-        self.last_received = trio.current_time()
+        self.last_received = self._now()
         self._window_owed += size
         if self._window_owed >= _WORTH_AN_UPDATE:
             self.write(http2.window_update(0, self._window_owed))

@@ -129,6 +129,7 @@ class LedPartitions:
         self._controller = controller
         self._max_lag = max_lag
         self.turn = turn
+        self.now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
         self._awaiting_lease: dict[Followers, None] = {}  # whose acks may wait for one
@@ -377,8 +378,8 @@ class Followers:
 
     def commit(self) -> AckLimits:
         """Count own appends and syncs. Returns the offsets up to which acks may be sent."""
-        machine, led, now = self.machine, self._led, trio.current_time()
-        before = machine.high_watermark
+        machine, led = self.machine, self._led
+        before, now = machine.high_watermark, led.now()
         if machine.commit() != before:
             led.tell_committed(self, now)
         if now >= led.lease.until:
@@ -397,11 +398,15 @@ class Followers:
 
     def handle_fetch(self, key: PartitionKey, fetch: FetchPosition, follower: FollowerLink) -> None:
         """Handle a fetch position, which has come on a link with this key."""
-        machine, now = self.machine, trio.current_time()
-        before = machine.high_watermark
-        answer = machine.handle_fetch(fetch, now)
+        machine, led = self.machine, self._led
+        before, now = machine.high_watermark, led.now()
         session = self._sessions.get(follower)
         begins = session is None or session.number != fetch.session
+        if not begins and machine.handle_move(fetch, now):
+            led.check_isr(self)
+            self._moved(before, now)
+            return
+        answer = machine.handle_fetch(fetch, now)
         if begins:
             self._sessions[follower] = _Session(key, fetch.session)
         if begins or not isinstance(answer, Accepted):
