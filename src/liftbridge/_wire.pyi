@@ -75,7 +75,6 @@ MAX_UNCONFIRMED_BYTES: int
 
 class CopyQueue:
     enabled: bool
-    late: bool
     generation: Final[int]
     count: Final[int]
     size: Final[int]

@@ -97,10 +97,10 @@ class Leader:
         (payload,) = self.publish(value)
         return is_copy(payload)
 
-    def deliver(self, *payloads):
+    def deliver(self, *payloads, seconds=0):
         for payload in payloads:
             self.parser.feed(b"MSG s 1 %d\r\n%s\r\n" % (len(payload), payload))
-        assert self.parser.hand_out(FUTURE) is None
+        assert self.parser.hand_out(FUTURE + seconds * 10**9) is None
 
 
 def is_copy(payload):
@@ -137,7 +137,6 @@ def test_path_opens_when_the_last_message_through_nats_has_arrived():
     "change",
     [
         lambda leader: setattr(leader.copies, "enabled", False),
-        lambda leader: setattr(leader.copies, "late", True),
         lambda leader: setattr(leader, "admitted", False),
         lambda leader: leader.copies.lose(),
         lambda leader: leader.sink.path.close(),
@@ -149,10 +148,24 @@ def test_message_goes_through_nats_after_a_change(change):
     assert not leader.is_direct()
 
 
-def test_idle_path_asks_nats_again(monkeypatch):
+@pytest.mark.parametrize("returns", [True, False])
+def test_path_stays_open_while_its_copies_return(monkeypatch, returns):
     leader = Leader()
-    monkeypatch.setattr("time.time_ns", lambda: FUTURE + 2_000_000_000)
-    assert not leader.is_direct()
+    copies = leader.publish(b"a")
+    if returns:
+        leader.deliver(*copies, seconds=1)
+    monkeypatch.setattr("time.time_ns", lambda: FUTURE + 2 * 10**9)
+    assert leader.is_direct() == returns
+
+
+def test_path_is_closed_for_a_minute_after_nats_has_left_out_a_copy():
+    leader = Leader()
+    first, _, third = leader.publish(b"a", b"b", b"c")
+    leader.deliver(first, first, third)
+    leader.deliver(*leader.publish(b"d"), seconds=59)
+    assert not leader.sink.path.is_open
+    leader.deliver(*leader.publish(b"e"), seconds=60)
+    assert leader.sink.path.is_open
 
 
 def test_message_that_is_larger_than_all_before_goes_through_nats_behind_the_copies():

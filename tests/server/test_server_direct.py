@@ -243,7 +243,7 @@ def test_copies_are_sent_again_after_a_lost_connection_and_streams_store_them_on
             )
 
 
-def test_messages_wait_for_nats_again_when_it_confirms_no_copies(tmp_path):
+def test_messages_wait_for_nats_again_when_it_stands_still(tmp_path):
     with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
             api, arrived = server.api(), nats.subscribe("s")
@@ -257,6 +257,17 @@ def test_messages_wait_for_nats_again_when_it_confirms_no_copies(tmp_path):
             os.kill(shared.process.pid, signal.SIGCONT)
             assert values_of(seen(arrived, len(sent))) == sent
             assert values_of(read(api, "s", count + len(sent)))[count:] == sent
+
+
+def test_subject_that_nats_maps_to_another_one_closes_the_direct_path(tmp_path):
+    with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
+        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
+            api = server.api()
+            publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
+            reload(shared, 'mappings { s: "elsewhere" }')
+            with refused(grpc.StatusCode.DEADLINE_EXCEEDED):
+                for value in numbered(90_000):
+                    api.Publish(PublishRequest(stream="s", value=value), timeout=1)
 
 
 def test_subject_that_nats_refuses_later_closes_the_direct_path(tmp_path):

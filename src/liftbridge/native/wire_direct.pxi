@@ -17,7 +17,11 @@ cdef enum:
     MOST_UNCONFIRMED = 8388608
     # Messages may be so much larger than those that NATS has delivered. Inboxes and numbers grow.
     SIZE_TOLERANCE = 64
-    IDLE_NS = 1000000000
+    # For how long a delivery shows what NATS does.
+    SHOWN_NS = 1000000000
+
+# For how long a path stays closed after NATS has left out a copy.
+cdef int64_t DISTRUST_NS = 60 * <int64_t> SHOWN_NS
 
 MAX_UNCONFIRMED_BYTES = MOST_UNCONFIRMED
 
@@ -46,7 +50,6 @@ cdef class CopyQueue:
 
     Attributes:
         enabled: whether all servers of the cluster know marks.
-        late: whether NATS is slow to confirm. No copies are taken then.
         generation: rises when the connection is lost.
         count: how many copies wait for their confirmation.
         total, repeated, dropped: how many copies there were, how many were sent again, and how many of these had become
@@ -60,7 +63,6 @@ cdef class CopyQueue:
     cdef size_t sent
     cdef bint due      # whether `flush` will be called
     cdef public bint enabled
-    cdef public bint late
     cdef readonly uint64_t generation
     cdef readonly uint32_t count
     cdef readonly uint64_t total
@@ -82,10 +84,7 @@ cdef class CopyQueue:
         return self.data.length
 
     cdef inline bint takes(self, size_t length) noexcept:
-        return (
-            self.enabled and not self.late and length <= self.upstream.max_message
-            and self.data.length + length <= MOST_UNCONFIRMED
-        )
+        return self.enabled and length <= self.upstream.max_message and self.data.length + length <= MOST_UNCONFIRMED
 
     cdef int added(self) except -1:
         """Another copy is in `data`."""
@@ -166,18 +165,23 @@ cdef class DirectPath:
     Each message that goes through NATS closes the path. It opens when the last of them has arrived, which its inbox
     shows. Then no message can overtake an earlier one, and NATS has shown that it delivers the subject.
 
+    NATS does not tell when its permissions, limits or subject mappings change. So the path stays open only while its
+    copies return.
+
     Arguments:
         producer: a random number other than 0, for the marks.
     """
 
     cdef CopyQueue copies
     cdef uint64_t producer
-    cdef uint64_t number
+    cdef uint64_t number         # of the next copy
+    cdef uint64_t returning      # the number of the copy that has to return next
     cdef Bytes awaited           # the inbox of the last message through NATS, until it has arrived
     cdef size_t awaited_size
     cdef uint64_t generation     # of `copies` when that message was sent
     cdef size_t largest          # the largest message that NATS has delivered in this generation
-    cdef int64_t used_at         # ns
+    cdef int64_t shown_at        # when NATS has last delivered that message or a copy, ns
+    cdef int64_t distrusted_at   # when it has left out a copy
     cdef readonly bint is_open
     cdef bint admitted           # whether the owner of the sink takes the requests of the current read
 
@@ -210,24 +214,33 @@ cdef class DirectPath:
         if length and length == self.awaited.length and memcmp(inbox, self.awaited.data, length) == 0:
             self.awaited.length = 0
             self.largest = max(self.largest, self.awaited_size)
-            self.used_at = now
-            self.is_open = True
+            self.shown_at = now
+            self.returning = self.number
+            self.is_open = not 0 <= now - self.distrusted_at < DISTRUST_NS
+
+    cdef inline void returned(self, const uint8_t* mark, int64_t now) noexcept nogil:
+        """NATS has delivered a copy of this partition with this mark."""
+        cdef uint64_t number
+        memcpy(&number, mark + MARK_PARTITION + 8, 8)
+        if memcmp(mark + MARK_PARTITION, &self.producer, 8) != 0 or number < self.returning:
+            return  # of an earlier leader, or sent again
+        if number > self.returning:
+            self.distrusted_at = now
+            self.is_open = False
+        self.returning = number + 1
+        self.shown_at = now
 
     cdef inline bint takes(self, size_t size, int64_t now) noexcept:
-        """Return whether NATS would deliver a message of this size now, as far as is known.
-
-        NATS does not tell when its permissions or its limit change. So what it has shown holds for a busy path only.
-        """
+        """Return whether NATS would deliver a message of this size now, as far as is known."""
         return (
             self.is_open and self.generation == self.copies.generation and size <= self.largest + SIZE_TOLERANCE
-            and now - self.used_at <= IDLE_NS and self.copies.takes(size + MARK_BYTES)
+            and -SHOWN_NS <= now - self.shown_at <= SHOWN_NS and self.copies.takes(size + MARK_BYTES)
         )
 
-    cdef void put_mark(self, Bytes* b, const uint8_t* start, int64_t now) noexcept:
+    cdef void put_mark(self, Bytes* b, const uint8_t* start) noexcept:
         """Begin the envelope of a copy. `start` is the result of `copy_mark`."""
         put(b, start, MARKED_START)
         put(b, &self.producer, 8)
         put(b, &self.number, 8)
         put(b, &self.copies.count, 4)
         self.number += 1
-        self.used_at = now

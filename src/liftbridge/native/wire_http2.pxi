@@ -2,8 +2,8 @@
 #
 # gRPC libraries send each message in its own DATA frame. In Python, each would cost several function calls. So this
 # handles usual frames: DATA with at least one byte, for an open stream, within both windows, and not the last of its
-# stream. It returns all others to rpc/connection.py, which also refuses invalid ones. It also recognises a unary call that
-# arrives as a whole, which may need no stream.
+# stream. It returns all others to rpc/connection.py, which also refuses invalid ones. It also recognises a unary call
+# that arrives as a whole, which may need no stream.
 #
 # The GIL is not released. 64 KiB take some microseconds, and getting the GIL again may take longer.
 
@@ -255,7 +255,7 @@ cdef class RequestReader:
         raise StopIteration
 
     cdef bint take_whole_call(self, const uint8_t* headers, size_t block_length, uint32_t stream_id) except -1:
-        """Call `on_whole_call` if the next frame is the only message for these HEADERS. Returns whether it was called."""
+        """Call `on_whole_call` if the next frame is the only message for these HEADERS. Returns whether it did."""
         cdef const uint8_t* p = self.p + self.position
         cdef size_t length, left = self.size - self.position
         if self.on_whole_call is None or self.in_header_block or left < FRAME_HEADER + GRPC_PREFIX:

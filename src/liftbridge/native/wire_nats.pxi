@@ -313,9 +313,9 @@ cdef class NatsParser:
         if sink == NULL:
             self.unknown_subscription += 1
             return 0
-        if (<Sink> sink).mark != NULL and line.size - line.header_size >= MARKED_START \
+        if (<Sink> sink).mark != NULL and line.size - line.header_size >= ENVELOPE_HEADER + MARK_BYTES \
                 and memcmp(data + line.header_size, (<Sink> sink).mark, MARKED_START) == 0:
-            (<Sink> sink).drop_copy()
+            (<Sink> sink).drop_copy(data + line.header_size, now)
             return 0
         if (<Sink> sink).keeping and (<Sink> sink).keep(
             line.subject, line.subject_length, line.reply, line.reply_length, data, line.header_size, line.size,

@@ -241,7 +241,7 @@ cdef class Sink:
     cdef void reject(self) noexcept nogil:
         """A message was skipped, because it is larger than the parser accepts."""
 
-    cdef void drop_copy(self) noexcept nogil:
+    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
         """A message was skipped, because it begins with `mark`."""
 
     cpdef on_messages(self):
@@ -519,8 +519,10 @@ cdef class PartitionSink(Sink):
         self.counts.received(0)
         self.counts.refused(1)
 
-    cdef void drop_copy(self) noexcept nogil:
+    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
         self.counts.dropped_copy()
+        if self.path is not None:
+            self.path.returned(payload + MARKED_START - MARK_PARTITION, now)
 
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil:
         return (

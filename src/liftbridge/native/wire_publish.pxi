@@ -576,7 +576,7 @@ cdef class PublishCall(Intake):
         put(b, b"\r\n", 2)
         payload = b.length
         if direct:
-            sink.path.put_mark(b, sink.mark, self.now)
+            sink.path.put_mark(b, sink.mark)
         else:
             put(b, MAGIC, 4)
             put(b, b"\x00\x08\x00\x00", 4)

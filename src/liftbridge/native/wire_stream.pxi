@@ -130,7 +130,7 @@ cdef class Flow:
         return 0
 
     def respond(self, uint32_t stream_id, bytes head, bytes data, bytes trailers) -> None:
-        """Send the whole response of a call: the header block, one DATA frame, and the trailers. There has to be room."""
+        """Send a whole response: the header block, one DATA frame, and the trailers. There has to be room."""
         cdef size_t size = 3 * FRAME_HEADER + len(head) + len(data) + len(trailers)
         cdef bytes frames = PyBytes_FromStringAndSize(NULL, size)
         cdef uint8_t* p = <uint8_t*> PyBytes_AS_STRING(frames)

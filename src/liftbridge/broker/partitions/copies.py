@@ -6,7 +6,7 @@ lost before, the next one sends them again.
 
 Invariants:
 - Copies and the messages that go through NATS leave in the order in which this server took them.
-- While copies fill the queue, or NATS is late to confirm them, new messages go through NATS.
+- While the queue is full, new messages go through NATS.
 
 Tests: tests/server/test_server_direct.py.
 """
@@ -23,8 +23,6 @@ from liftbridge.sockets import Turn
 
 # The pause before a PING, so that one confirms many copies.
 CONFIRM_SECONDS = 0.02
-# After this time without a PONG, NATS is late.
-LATE_SECONDS = 0.5
 
 logger = logging.getLogger("liftbridge.nats.publishes")
 
@@ -52,10 +50,7 @@ class Copies(CopyQueue):
                 await self._added.wait()
             await trio.sleep(CONFIRM_SECONDS)
             await self._connection.wait_connected()
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._note_late)
-                await self._confirm()
-                nursery.cancel_scope.cancel()
+            await self._confirm()
             self._report_dropped()
 
     async def _confirm(self) -> None:
@@ -67,11 +62,6 @@ class Copies(CopyQueue):
             return  # the connection logs that, and `run` tries again
         if self.generation == generation:  # otherwise the PONG is that of another connection
             self.confirm(size, count)
-            self.late = False
-
-    async def _note_late(self) -> None:
-        await trio.sleep(LATE_SECONDS)
-        self.late = True
 
     def _report_dropped(self) -> None:
         if self.dropped > self._reported:

@@ -13,7 +13,7 @@ The result has to be that of the trip. So a message goes through NATS unless all
 | the leader receives from NATS, has its lease, and is not about to hand over | `Leading.admits` |
 | all earlier messages of this server have arrived | `DirectPath` |
 | NATS has just shown that it delivers a message of this subject and size | `DirectPath` |
-| NATS keeps up with the copies | `CopyQueue` |
+| NATS has confirmed all but some MiB of the copies | `CopyQueue` |
 
 `DirectPath` and `CopyQueue` are in `native/wire_direct.pxi`.
 
