@@ -30,6 +30,7 @@ length, flags, type, and a CRC-32C if flag bit 0 is set.
 import os
 import time
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.ref cimport PyObject

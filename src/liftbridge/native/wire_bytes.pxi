@@ -77,10 +77,13 @@ cdef inline size_t varint_size(uint64_t value) noexcept nogil:
 
 
 cdef inline void put_varint(Bytes* b, uint64_t value) noexcept nogil:
+    cdef uint8_t* p = b.data + b.length  # with `put_byte`, the compiler would read `b` again for each byte
     while value >= 0x80:
-        put_byte(b, <uint8_t> (value | 0x80))
+        p[0] = <uint8_t> (value | 0x80)
+        p += 1
         value >>= 7
-    put_byte(b, <uint8_t> value)
+    p[0] = <uint8_t> value
+    b.length = p + 1 - b.data
 
 
 cdef inline size_t field_size(size_t length) noexcept nogil:
@@ -147,7 +150,7 @@ cdef const uint8_t* skip_group(const uint8_t* p, const uint8_t* end, uint64_t nu
     return NULL
 
 
-cdef const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, Field* field) noexcept nogil:
+cdef inline const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, Field* field) noexcept nogil:
     cdef uint64_t tag = 0, length = 0
     p = get_varint(p, end, &tag)
     if p == NULL or tag >> 3 == 0 or tag >> 3 > 0x1FFFFFFF:
@@ -229,13 +232,9 @@ cdef int is_publish_subject(const uint8_t* p, size_t length, size_t limit) noexc
     """Return whether the bytes can be the subject in a PUB command: limited length, no white space or control
     characters, no empty token. Wildcards are allowed, because nats-server takes them literally."""
     cdef size_t i
-    cdef uint8_t previous = 46
-    if length == 0 or length > limit:
+    cdef uint8_t bad = 0
+    if length == 0 or length > limit or p[0] <= 32 or p[0] == 127 or p[0] == 46 or p[length - 1] == 46:
         return 0
-    for i in range(length):
-        if p[i] <= 32 or p[i] == 127:
-            return 0
-        if p[i] == 46 and previous == 46:
-            return 0
-        previous = p[i]
-    return previous != 46
+    for i in range(1, length):  # without branches, so that the compiler checks many bytes at a time
+        bad |= (p[i] <= 32) | (p[i] == 127) | ((p[i] == 46) & (p[i - 1] == 46))
+    return not bad

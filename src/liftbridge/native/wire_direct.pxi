@@ -159,6 +159,7 @@ cdef class CopyQueue:
         raise NotImplementedError
 
 
+@cython.final
 cdef class DirectPath:
     """Knows whether a leader may store the next message of this server directly.
 

@@ -33,6 +33,7 @@ cdef const char* NUMBER_TOO_EARLY = b"earlier messages of its producer are missi
 cdef const char* NUMBER_IN_DOUBT = b"its producer is not known any more; the message may have been stored or not"
 
 
+@cython.final
 cdef class AckQueue:
     """Encoded acks of one partition that wait until the log has synced or committed their offset.
 
@@ -276,6 +277,7 @@ cdef class CollectingSink(Sink):
         return taken
 
 
+@cython.final
 cdef class Counts:
     """Counts the messages of a partition over all its sinks, and adds them to `total`.
 
@@ -320,6 +322,7 @@ cdef class Counts:
             self.total.dropped_headers()
 
 
+@cython.final
 cdef class PartitionSink(Sink):
     """Receives the messages of one partition from NATS, and builds batches for its log.
 

@@ -273,6 +273,7 @@ cdef class PublishCall(Intake):
     cdef dict known     # with `permit`: a route, None without a stream, or the text of a refusal
     cdef list filled    # the sinks that have messages for `store`, or None
     cdef int64_t now    # ns, while there are such sinks
+    cdef bint full      # whether one of them has a full batch
 
     def __cinit__(self):
         bytes_init(&self.publishes)
@@ -408,7 +409,13 @@ cdef class PublishCall(Intake):
         return taken
 
     cpdef int store(self) except -1:
-        """Have the messages appended that were added to sinks. Their acks may arrive before this returns."""
+        """Have the messages appended that were added to sinks. Their acks may arrive before this returns.
+
+        The messages of all calls in a turn share a batch. Only a unary call that comes first has its own, because an
+        answer during its read saves it a stream.
+        """
+        cdef Turn turn
+        cdef bint at_once
         cdef PartitionSink sink
         cdef list filled = self.filled
         if filled is None:
@@ -417,8 +424,14 @@ cdef class PublishCall(Intake):
         for sink in filled:
             sink.path.admitted = False
         self.table.copies.send_soon()
+        turn = self.table.copies.turn
+        at_once = self.full or not turn.is_open or (self.first_only and not turn.stored)
+        self.full, turn.stored = False, turn.is_open
         for sink in filled:
-            sink.owner.on_messages()
+            if at_once:
+                sink.owner.on_messages()
+            else:
+                turn.last[sink.owner.on_messages] = None
         return 0
 
     cdef int send_copies(self) except -1:
@@ -627,9 +640,9 @@ cdef class PublishCall(Intake):
             self.table.copies.added()
             sink.ttl = TTL_NONE
             sink.header_size = 0
-            if sink.add(b.data + start, full_subject, NULL, 0, b.data + payload, length, self.now) \
-                    and not self.first_only:
-                self.store()  # the batch is full
+            self.full = sink.add(b.data + start, full_subject, NULL, 0, b.data + payload, length, self.now)
+            if self.full and not self.first_only:
+                self.store()
         return 0
 
     cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:

@@ -28,6 +28,7 @@ cdef class Turn:
     cdef dict last
     cdef dict calls
     cdef dict resting  # see `at_rest`
+    cdef bint stored   # whether a publish call has stored a message directly in it
     cdef bint polled   # whether the poller has begun it
     cdef uint8_t* buffer  # see `room`
 
@@ -67,7 +68,7 @@ cdef class Turn:
             last, self.last = self.last, {}
             for call in last:
                 call()
-        self.is_open = False
+        self.is_open = self.stored = False
         if self.outgoing:
             outgoing, self.outgoing = self.outgoing, []
             for each in outgoing:
