@@ -33,6 +33,7 @@ cdef const char* NUMBER_TOO_EARLY = b"earlier messages of its producer are missi
 cdef const char* NUMBER_IN_DOUBT = b"its producer is not known any more; the message may have been stored or not"
 
 
+@cython.final
 cdef class AckQueue:
     """Encoded acks of one partition that wait until the log has synced or committed their offset.
 
@@ -241,7 +242,7 @@ cdef class Sink:
     cdef void reject(self) noexcept nogil:
         """A message was skipped, because it is larger than the parser accepts."""
 
-    cdef void drop_copy(self) noexcept nogil:
+    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
         """A message was skipped, because it begins with `mark`."""
 
     cpdef on_messages(self):
@@ -276,6 +277,7 @@ cdef class CollectingSink(Sink):
         return taken
 
 
+@cython.final
 cdef class Counts:
     """Counts the messages of a partition over all its sinks, and adds them to `total`.
 
@@ -320,6 +322,7 @@ cdef class Counts:
             self.total.dropped_headers()
 
 
+@cython.final
 cdef class PartitionSink(Sink):
     """Receives the messages of one partition from NATS, and builds batches for its log.
 
@@ -519,8 +522,10 @@ cdef class PartitionSink(Sink):
         self.counts.received(0)
         self.counts.refused(1)
 
-    cdef void drop_copy(self) noexcept nogil:
+    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
         self.counts.dropped_copy()
+        if self.path is not None:
+            self.path.returned(payload + MARKED_START - MARK_PARTITION, now)
 
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil:
         return (
