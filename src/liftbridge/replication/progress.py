@@ -25,8 +25,8 @@ class Progress:
     Attributes:
         broker_epoch, session: those of its newest fetch position.
         verified: whether its position was compared with the leader's log and matches.
-        steady: whether it is verified, has reached the start of the epoch, and was accepted since the metadata
-            last changed.
+        steady: whether it is verified, has reached the start of the epoch, and was accepted since the
+            metadata last changed.
         next_offset, synced_offset, log_start: as in its last fetch position.
         sent_offset, sent_epoch: the end of the follower's log when all sent data has arrived: its next
             offset, and the epoch of its last batch.
