@@ -94,6 +94,23 @@ class BatchBuilder:
     def reset(self) -> None: ...
     def release(self) -> None: ...
 
+class RecordFilter:
+    def __init__(
+        self,
+        subjects: Sequence[bytes] = (),
+        keys: Sequence[bytes] = (),
+        headers: Sequence[tuple[bytes, bytes | None]] = (),
+    ) -> None: ...
+    @property
+    def comparisons(self) -> int: ...
+    @property
+    def passed(self) -> int: ...
+    @property
+    def first(self) -> int: ...
+    @property
+    def timestamp(self) -> int: ...
+    def reset(self) -> None: ...
+
 class KnownMessages:
     window: Final[int]
     size: Final[int]
@@ -215,6 +232,7 @@ class Segment:
         max_bytes: int = 262144,
         nowait: bool = False,
         now: int = 0,
+        only: RecordFilter | None = None,
     ) -> tuple[bytes, int]: ...
     def read_frames_reverse(
         self,
@@ -224,6 +242,7 @@ class Segment:
         max_bytes: int = 262144,
         nowait: bool = False,
         now: int = 0,
+        only: RecordFilter | None = None,
     ) -> tuple[bytes, int]: ...
     def offset_at_or_after(self, timestamp: int) -> int: ...
     def last_expiry(self) -> int: ...

@@ -114,6 +114,30 @@ cdef extern from "native/batch.h" nogil:
     int64_t batch_last_expiry(
         const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound)
 
+cdef extern from "native/filter.h" nogil:
+    ctypedef struct filter_text:
+        uint64_t hash
+        const uint8_t* data
+        size_t length
+
+    ctypedef struct filter_list:
+        filter_text* texts
+        size_t count
+
+    ctypedef struct record_filter:
+        filter_list keys
+        filter_list subjects
+        filter_list patterns
+        filter_list names
+        filter_list values
+        size_t cost
+        int64_t first
+        int64_t oldest
+        int64_t newest
+
+    void filter_sort(filter_list* texts)
+    int64_t record_timestamp(const record_ref* ref)
+
 cdef extern from "native/segment.h" nogil:
     const size_t WINDOW_AHEAD
 
@@ -143,6 +167,7 @@ cdef extern from "native/segment.h" nogil:
         void* context
         int64_t expected
         int sparse
+        record_filter* filter
 
     int allocate_to(int fd, uint64_t start, uint64_t length)
     int write_all(int fd, const uint8_t* data, size_t length, uint64_t position)
@@ -151,6 +176,7 @@ cdef extern from "native/segment.h" nogil:
     const uint8_t* window_bad(window* w, uint64_t position, const char* reason)
     const uint8_t* window_batch(window* w, uint64_t position, batch_info* info)
     int window_holds_batch(const window* w, uint64_t position)
+    size_t window_cost(const window* w, uint64_t position, uint64_t stop)
     int window_follows(window* w, uint64_t position, const batch_info* info)
     const uint8_t* window_records(window* w, const uint8_t* batch, const batch_info* info)
     int collect_forward(
@@ -444,6 +470,7 @@ cdef bytes decode_body(codec, const uint8_t* batch, const batch_info* info):
     )
 
 
+include "native/log_filter.pxi"
 include "native/log_known.pxi"
 include "native/log_received.pxi"
 
@@ -1159,7 +1186,7 @@ cdef class Segment:
 
     def read_frames(
         self, int64_t offset, int64_t limit, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
-        bint nowait=False, int64_t now=0,
+        bint nowait=False, int64_t now=0, RecordFilter only=None,
     ):
         """Return records as gRPC messages, and the offset at which to continue.
 
@@ -1170,6 +1197,7 @@ cdef class Segment:
             max_bytes: approximate size of the result. It has at least one record, and usually whole batches.
             nowait: raise BlockingIOError instead of waiting for the disk.
             now: without records that have expired at this time (ns). 0 for the current time.
+            only: without records that do not pass this filter. The read then checks about `max_bytes` of records.
 
         The result may be empty although the range continues. Raises CorruptBatchError if the first record is damaged.
         Records before damage are returned.
@@ -1197,6 +1225,9 @@ cdef class Segment:
         self._open_window(&w, self.end, soft, nowait, bodies)
         position = self._begin_at(&w, self._entry_at(offset))
         w.now = now
+        if only is not None:
+            only.reset()
+            w.filter = &only.rules
         memset(&found, 0, sizeof(found))
         try:
             with nogil:
@@ -1205,6 +1236,8 @@ cdef class Segment:
                     &found, &total, &next_offset)
             if rc < 0:
                 _raise_for(&w, self.path)
+            if only is not None:
+                only._note(&found, next_offset, False)
             return self._frames(&found, total, False, prefix_data, prefix_len), next_offset
         finally:
             free(w.data)
@@ -1291,7 +1324,7 @@ cdef class Segment:
 
     def read_frames_reverse(
         self, int64_t offset, int64_t floor, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
-        bint nowait=False, int64_t now=0,
+        bint nowait=False, int64_t now=0, RecordFilter only=None,
     ):
         """Return records from `offset` down to `floor`, the newest first, and the offset at which to continue.
 
@@ -1326,7 +1359,12 @@ cdef class Segment:
         w.now = now
         memset(&found, 0, sizeof(found))
         try:
+            if only is not None:
+                w.filter = &only.rules
+                first = self._affordable(&w, first, last, soft)
             while True:
+                if only is not None:
+                    only.reset()
                 position = self._begin_at(&w, first)
                 with nogil:
                     rc = collect_reverse(
@@ -1341,14 +1379,33 @@ cdef class Segment:
                 found.count = total = 0
             if rc < 0:
                 _raise_for(&w, self.path)
-            if found.count == 0 and first == 0:
-                next_offset = self.base_offset - 1
-            if found.count == 0 and next_offset >= floor and self.holes:
+            if next_offset >= offset:  # the first batch of the segment is after the offset
                 next_offset = floor - 1
+            if only is not None:
+                only._note(&found, next_offset, True)
             return self._frames(&found, total, True, prefix_data, prefix_len), next_offset
         finally:
             free(w.data)
             free(found.refs)
+
+    cdef size_t _affordable(self, window* w, size_t first, size_t last, size_t most) noexcept:
+        """Return the index entry from `first` to `last` after which a filter has work for about `most` bytes."""
+        cdef uint64_t position = self.index[first].position, stop = w.end
+        cdef size_t cost = 0
+        if not self.attributes & BATCH_CODED:
+            return first
+        with nogil:
+            window_at(w, position, stop - position)
+        if w.error or w.reason != NULL:  # the read finds the cause again
+            w.error, w.reason = 0, NULL
+            return last
+        while last > first:
+            cost += window_cost(w, self.index[last].position, stop)
+            if cost >= most:
+                break
+            stop = self.index[last].position
+            last -= 1
+        return last
 
     cdef object _frames(
         self, const record_list* found, size_t total, bint reverse, const uint8_t* prefix, size_t prefix_len

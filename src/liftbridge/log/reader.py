@@ -26,7 +26,14 @@ from functools import partial
 from operator import methodcaller
 from typing import Any
 
-from liftbridge._log import ATTRIBUTE_EXPIRY, CLOCK_TOLERANCE_NS, CorruptBatchError, Segment, message_digests
+from liftbridge._log import (
+    ATTRIBUTE_EXPIRY,
+    CLOCK_TOLERANCE_NS,
+    CorruptBatchError,
+    RecordFilter,
+    Segment,
+    message_digests,
+)
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.errors import LogClosedError, LogError
 from liftbridge.log.files import PIECE_BYTES, index_path
@@ -117,6 +124,7 @@ class LogReader:
         prefix: bytes,
         max_bytes: int = DEFAULT_READ_BYTES,
         nowait: bool = False,
+        only: RecordFilter | None = None,
     ) -> tuple[bytes, int]:
         """Return records as gRPC messages, and the offset at which to continue.
 
@@ -126,6 +134,8 @@ class LogReader:
             prefix: encoded fields of Message that every message gets (stream, partition).
             max_bytes: approximate size of the result. It has at least one record, if there is any.
             nowait: raise BlockingIOError instead of waiting for the disk.
+            only: return only records that pass this filter. The read then checks about `max_bytes` of
+                records in one segment, so it is short even if none passes.
 
         Without records in the range, the result is empty, and the offset is `limit` or past the end. It is
         also empty after a long part of the log without records, and the next read continues there. Raises
@@ -139,10 +149,10 @@ class LogReader:
             segment = self._open_holder(segments, offset, nowait)
             if segment is None:
                 continue
-            read = methodcaller("read_frames", offset, limit, prefix, max_bytes, nowait)
+            read = methodcaller("read_frames", offset, limit, prefix, max_bytes, nowait, 0, only)
             frames, following = self._past_damage(segments, offset, segment, nowait, read)
             assert following > offset, "a read must make progress"
-            if frames or following < segment.next_offset:
+            if frames or following < segment.next_offset or only is not None:
                 return frames, following
             offset = following
 
@@ -153,6 +163,7 @@ class LogReader:
         prefix: bytes,
         max_bytes: int = DEFAULT_READ_BYTES,
         nowait: bool = False,
+        only: RecordFilter | None = None,
     ) -> tuple[bytes, int]:
         """Return records from `offset` down to `floor`, the newest first, and the offset at which to
         continue.
@@ -168,10 +179,10 @@ class LogReader:
             segment = self._open_holder(segments, offset, nowait)
             if segment is None:
                 continue
-            read = methodcaller("read_frames_reverse", offset, floor, prefix, max_bytes, nowait)
+            read = methodcaller("read_frames_reverse", offset, floor, prefix, max_bytes, nowait, 0, only)
             frames, following = self._past_damage(segments, offset, segment, nowait, read)
             assert following < offset, "a read must make progress"
-            if frames:
+            if frames or only is not None:
                 return frames, following
             offset = following
 

@@ -21,6 +21,7 @@
 #include <unistd.h>
 
 #include "batch.h"
+#include "filter.h"
 
 #define WINDOW_AHEAD (1024 * 1024) /* bytes a scan reads at a time */
 #define SCANNED_PER_READ 16        /* without records, a read ends after so many times the requested bytes */
@@ -56,6 +57,7 @@ typedef struct window {
     void *context;      /* for `opener` */
     int64_t expected;   /* base offset of the next batch, -1 if unknown */
     int sparse;         /* the next batch may also be after `expected` */
+    record_filter *filter; /* chooses the records to collect; NULL for all */
 } window;
 
 /* Returns 0 or an errno. */
@@ -260,7 +262,10 @@ static int window_collect(window *w, uint64_t position, int64_t first, int64_t l
     if (records == NULL)
         return 0;
     int64_t now = window_now(w, info);
+    size_t before = list->count;
     const char *reason = batch_records(records, info, first, limit, now, w->clock, now < w->bound ? now : w->bound, list);
+    if (reason == NULL && w->filter != NULL)
+        filter_records(w->filter, records, info, first, list, before);
     if (reason == NULL)
         w->bad_first = w->bad_next = -1;
     else if (strcmp(reason, RECORDS_OUT_OF_MEMORY) == 0)
@@ -279,11 +284,23 @@ static int window_holds_batch(const window *w, uint64_t position)
     return length != 0 && window_holds(w, position, length);
 }
 
+/* The sum of batch_cost for the batches between two positions in the window. They are not checked yet. */
+static size_t window_cost(const window *w, uint64_t position, uint64_t stop)
+{
+    size_t cost = 0;
+    while (position + BATCH_HEADER <= stop && window_holds_batch(w, position)) {
+        const uint8_t *batch = w->data + (position - w->position);
+        cost += batch_cost(load_u16(batch + 12), load_u32(batch + 76));
+        position += batch_length(batch);
+    }
+    return cost;
+}
+
 /*
  * Collects the records with first <= offset < limit from `position` on. Ends after a batch if the frames have `soft`
  * bytes, and inside a batch if they have `hard` bytes. Adds the size of the frames to *total, and sets *next to the
  * offset at which to continue. The list may stay empty although *next has changed. Returns 0. On failure, returns -1
- * with an empty list, and sets w->error or w->reason.
+ * with an empty list, and sets w->error or w->reason. With a filter, it also ends after work for `soft` bytes.
  */
 static int collect_forward(window *w, uint64_t position, int64_t first, int64_t limit, size_t prefix_len,
                            size_t soft, size_t hard, record_list *list, size_t *total, int64_t *next)
@@ -292,6 +309,8 @@ static int collect_forward(window *w, uint64_t position, int64_t first, int64_t 
     uint64_t give_up = position + (uint64_t)soft * SCANNED_PER_READ;
     while (position < w->end && *total < soft) {
         if (list->count ? !window_holds_batch(w, position) : position > give_up && *next > first)
+            return 0;
+        if (w->filter != NULL && *next > first && (w->filter->cost >= soft || !window_holds_batch(w, position)))
             return 0;
         size_t i = list->count;
         if (!window_collect(w, position, first, limit, &info, list)) {
@@ -341,6 +360,8 @@ static int collect_reverse(window *w, uint64_t position, uint64_t stop, int64_t 
             if (w->bad_first <= last) {
                 list->count = 0;
                 before = w->bad_next - 1;
+                if (w->filter != NULL)
+                    w->filter->cost = 0;
             }
             w->reason = NULL;
             w->bad_first = w->bad_next = -1;
