@@ -130,6 +130,10 @@ cdef extern from "native/filter.h" nogil:
         filter_list patterns
         filter_list names
         filter_list values
+        bint newest_only
+        bint expired_deletes
+        bint tombstone_deletes
+        bint deleted
         size_t cost
         int64_t first
         int64_t oldest

@@ -32,7 +32,11 @@ typedef struct {
     filter_list keys, subjects;  /* sorted by filter_sort */
     filter_list patterns;        /* subjects with wildcards */
     filter_list names, values;   /* of headers. A value without data stands for any */
+    int newest_only;             /* a read keeps only the last record that passes */
+    int expired_deletes;         /* with newest_only: expired records are checked, too, and delete their keys */
+    int tombstone_deletes;       /* with newest_only: so do records without a value */
     /* What the current read has checked: */
+    int deleted;                 /* with newest_only: the record that is kept deletes its key */
     size_t cost;                 /* the sum of batch_cost, 0 before the first batch */
     int64_t first;               /* the lowest offset */
     int64_t oldest, newest;      /* the timestamps at both ends */
@@ -208,9 +212,19 @@ static inline size_t batch_cost(uint16_t attributes, uint32_t raw_length)
     return (size_t)BATCH_HEADER + raw_length + (attributes & BATCH_CODED ? FILTER_CODED_COST : 0);
 }
 
-/* Removes the records that do not pass from the list. Those from `from` on are of this batch, from offset `first` on. */
+static inline int64_t record_timestamp(const record_ref *ref)
+{
+    uint64_t stamp = 0;
+    varint_read(ref->payload + 1, ref->payload + ref->payload_len, &stamp);
+    return (int64_t)stamp;
+}
+
+/*
+ * Removes the records that do not pass from the list. Those from `from` on are of this batch. The other arguments are
+ * those of batch_records.
+ */
 static void filter_records(record_filter *filter, const uint8_t *records, const batch_info *info, int64_t first,
-                           record_list *list, size_t from)
+                           int64_t now, const clock_errors *clock, int64_t bound, record_list *list, size_t from)
 {
     const uint8_t *record = records;
     size_t kept = from;
@@ -218,8 +232,14 @@ static void filter_records(record_filter *filter, const uint8_t *records, const 
         const record_ref *ref = &list->refs[i];
         while (record + load_u32(record) <= ref->payload)
             record += load_u32(record);
-        if (record_passes(filter, record, ref))
-            list->refs[kept++] = *ref;
+        if (!record_passes(filter, record, ref))
+            continue;
+        if (filter->newest_only) {
+            kept = 0;
+            filter->deleted = (filter->tombstone_deletes && !(load_u16(record + 8) & RECORD_HAS_VALUE)) ||
+                              (ref->expiry && clock_expiry(clock, record_timestamp(ref), ref->expiry, bound) <= now);
+        }
+        list->refs[kept++] = *ref;
     }
     list->count = kept;
     if (filter->cost == 0) {
@@ -228,13 +248,6 @@ static void filter_records(record_filter *filter, const uint8_t *records, const 
     }
     filter->newest = info->max_timestamp;
     filter->cost += batch_cost(info->attributes, info->raw_length);
-}
-
-static inline int64_t record_timestamp(const record_ref *ref)
-{
-    uint64_t stamp = 0;
-    varint_read(ref->payload + 1, ref->payload + ref->payload_len, &stamp);
-    return (int64_t)stamp;
 }
 
 #endif

@@ -64,6 +64,20 @@ cdef class RecordFilter:
         free(self.rules.names.texts)
         free(self.rules.values.texts)
 
+    def keep_newest(self, *, bint expired_deletes, bint tombstone_deletes):
+        """Let a reverse read return one record at most. The arguments say which records delete their key.
+
+        Such a record is returned, too, and `deleted` is then true.
+        """
+        self.rules.newest_only = True
+        self.rules.expired_deletes = expired_deletes
+        self.rules.tombstone_deletes = tombstone_deletes
+
+    @property
+    def deleted(self):
+        """Whether the record of the last read deletes its key."""
+        return self.passed > 0 and self.rules.deleted
+
     cpdef void reset(self) noexcept:
         """Forget the last read, except its time."""
         self.rules.cost = self.passed = 0

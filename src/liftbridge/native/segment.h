@@ -261,11 +261,12 @@ static int window_collect(window *w, uint64_t position, int64_t first, int64_t l
     w->bad_next = batch_next(info);
     if (records == NULL)
         return 0;
-    int64_t now = window_now(w, info);
+    int64_t now = window_now(w, info), bound = now < w->bound ? now : w->bound;
+    int64_t hidden = w->filter != NULL && w->filter->expired_deletes ? INT64_MIN : now; /* what has expired by then */
     size_t before = list->count;
-    const char *reason = batch_records(records, info, first, limit, now, w->clock, now < w->bound ? now : w->bound, list);
+    const char *reason = batch_records(records, info, first, limit, hidden, w->clock, bound, list);
     if (reason == NULL && w->filter != NULL)
-        filter_records(w->filter, records, info, first, list, before);
+        filter_records(w->filter, records, info, first, now, w->clock, bound, list, before);
     if (reason == NULL)
         w->bad_first = w->bad_next = -1;
     else if (strcmp(reason, RECORDS_OUT_OF_MEMORY) == 0)

@@ -180,7 +180,7 @@ class Consumer(_message.Message):
     def __init__(self, groupId: _Optional[str] = ..., groupEpoch: _Optional[int] = ..., consumerId: _Optional[str] = ..., instance: _Optional[str] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("stream", "partition", "startPosition", "startOffset", "startTimestamp", "readISRReplica", "resume", "stopPosition", "stopOffset", "stopTimestamp", "consumer", "reverse", "subjects", "keys", "headers", "headerNames", "reportSkipped")
+    __slots__ = ("stream", "partition", "startPosition", "startOffset", "startTimestamp", "readISRReplica", "resume", "stopPosition", "stopOffset", "stopTimestamp", "consumer", "reverse", "subjects", "keys", "headers", "headerNames", "reportSkipped", "newestOnly")
     class HeadersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -205,6 +205,7 @@ class SubscribeRequest(_message.Message):
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     HEADERNAMES_FIELD_NUMBER: _ClassVar[int]
     REPORTSKIPPED_FIELD_NUMBER: _ClassVar[int]
+    NEWESTONLY_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     startPosition: StartPosition
@@ -222,7 +223,8 @@ class SubscribeRequest(_message.Message):
     headers: _containers.ScalarMap[str, bytes]
     headerNames: _containers.RepeatedScalarFieldContainer[str]
     reportSkipped: bool
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., startPosition: _Optional[_Union[StartPosition, str]] = ..., startOffset: _Optional[int] = ..., startTimestamp: _Optional[int] = ..., readISRReplica: bool = ..., resume: bool = ..., stopPosition: _Optional[_Union[StopPosition, str]] = ..., stopOffset: _Optional[int] = ..., stopTimestamp: _Optional[int] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., reverse: bool = ..., subjects: _Optional[_Iterable[str]] = ..., keys: _Optional[_Iterable[bytes]] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., headerNames: _Optional[_Iterable[str]] = ..., reportSkipped: bool = ...) -> None: ...
+    newestOnly: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., startPosition: _Optional[_Union[StartPosition, str]] = ..., startOffset: _Optional[int] = ..., startTimestamp: _Optional[int] = ..., readISRReplica: bool = ..., resume: bool = ..., stopPosition: _Optional[_Union[StopPosition, str]] = ..., stopOffset: _Optional[int] = ..., stopTimestamp: _Optional[int] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., reverse: bool = ..., subjects: _Optional[_Iterable[str]] = ..., keys: _Optional[_Iterable[bytes]] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., headerNames: _Optional[_Iterable[str]] = ..., reportSkipped: bool = ..., newestOnly: bool = ...) -> None: ...
 
 class FetchMetadataRequest(_message.Message):
     __slots__ = ("streams", "groups")

@@ -8,6 +8,9 @@ Retention or a purge may remove messages before a subscriber gets them. The subs
 oldest message. A client that sends the metadata `liftbridge-gaps` is told so by an empty message, and a
 message with only the offset where the subscription continues.
 
+A subscription with a filter has a `Scan` (`scans.py`). Its reads return only the messages that pass, and are
+not shared.
+
 All errors in a request are found before the handshake is sent. So a subscription that has sent the handshake
 is valid.
 
@@ -21,15 +24,16 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
 import trio
 
-from liftbridge.broker.partitions.frame_cache import FrameCache
+from liftbridge.broker.partitions.frame_cache import FrameCache, Read
 from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.scans import Scan, scan_of
 from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
 from liftbridge.proto import api_pb2
@@ -58,6 +62,7 @@ class Range:
         readonly: whether the subscription ends because the partition is readonly.
         replica: whether a follower may serve it.
         due: the first offset that the client has asked for, if it wants to know what is missing.
+        scan: the state of the filter, if there is one.
     """
 
     start: int
@@ -67,13 +72,14 @@ class Range:
     readonly: bool = False
     replica: bool = False
     due: int | None = None
+    scan: Scan | None = None
 
 
 async def resolve(
     partition: Partition, request: api_pb2.SubscribeRequest, *, report_gaps: bool = False
 ) -> Range:
     """Return the range for a request. Raises RpcFailedError."""
-    replica = request.readISRReplica
+    replica, scan = request.readISRReplica, scan_of(request, partition.settings.log)
     try:
         start = await _start(partition, request)
         if not _may_be_read(partition, replica=replica):
@@ -83,6 +89,8 @@ async def resolve(
         if partition.state not in (State.LEADING, State.FOLLOWING):
             raise ended(partition) from error
         raise _unreadable(partition, "to find a timestamp", error) from error
+    if request.newestOnly:
+        await _committed(partition, min(start, partition.data.newest_offset), replica=replica)
     due = None
     if report_gaps:
         due = start
@@ -90,15 +98,27 @@ async def resolve(
             due = min(start, max(0, request.startOffset))
     readonly_end = partition.model.readonly and request.stopPosition == api_pb2.STOP_ON_CANCEL
     if request.reverse:
-        return replace(_reversed(partition, start, stop), replica=replica)
+        return replace(_reversed(partition, start, stop), replica=replica, scan=scan)
     if readonly_end:
         stop = partition.data.newest_offset
-        return Range(start, stop, reverse=False, ended=start > stop, readonly=True, replica=replica, due=due)
+        return Range(
+            start, stop, reverse=False, ended=start > stop, readonly=True, replica=replica, due=due, scan=scan
+        )
     if stop is not None and stop < start:
         raise rpc_error(
             StatusCode.INVALID_ARGUMENT, f"the subscription would stop at {stop}, before it starts at {start}"
         )
-    return Range(start, stop, reverse=False, replica=replica, due=due)
+    return Range(start, stop, reverse=False, replica=replica, due=due, scan=scan)
+
+
+async def _committed(partition: Partition, offset: int, *, replica: bool) -> None:
+    """Wait for the commit of an offset. Its publisher may have an ack already: of the leader alone, or of a
+    former leader that knew a higher watermark."""
+    while _may_be_read(partition, replica=replica):
+        if partition.data.high_watermark >= offset:
+            return
+        await partition.waiters.wait()
+    raise ended(partition)
 
 
 async def _start(partition: Partition, request: api_pb2.SubscribeRequest) -> int:
@@ -202,6 +222,10 @@ async def deliver(
         if wanted.readonly:
             raise _readonly_end()
         raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the stop position is reached")
+    except RpcFailedError:
+        if wanted.scan is not None and (report := wanted.scan.report()):
+            yield Frames(report)
+        raise
     finally:
         partition.subscribers -= 1
 
@@ -210,8 +234,13 @@ async def _forward(
     partition: Partition, wanted: Range, shared: FrameCache, outlet: Outlet
 ) -> AsyncIterator[Frames]:
     offset = wanted.start if wanted.due is None else wanted.due
-    tail = _Tail(partition, shared, outlet, replica=wanted.replica) if wanted.stop is None else None
+    scan = wanted.scan
+    tail = None
+    if wanted.stop is None and not (scan is not None and scan.slow):
+        tail = _Tail(partition, shared, outlet, wanted)
     while True:
+        if scan is not None and scan.deadline <= trio.current_time():
+            yield Frames(scan.report())
         if wanted.stop is not None and offset > wanted.stop:
             return
         _check_running(partition, wanted)
@@ -219,7 +248,7 @@ async def _forward(
         if offset < begin:
             offset = begin if wanted.stop is None else min(begin, wanted.stop + 1)
             if wanted.due is not None:
-                yield _gap(offset)
+                yield _gap(offset, scan)
             continue
         limit = partition.data.high_watermark + 1
         if wanted.stop is not None:
@@ -227,25 +256,38 @@ async def _forward(
         if offset >= limit:
             if partition.model.readonly and offset > partition.data.written_offset:
                 raise _readonly_end()
-            if tail is None:
+            if scan is not None:
+                offset = await _wait_filtered(partition, scan, tail, offset)
+            elif tail is None:
                 await partition.waiters.wait()
             else:
                 offset = await tail.follow(offset)
             continue
-        first, read = offset, partial(_read, partition, offset, limit, reverse=False)
-        if _shareable(partition, offset):
+        first, read = offset, partial(_read, partition, offset, limit, scan, reverse=False)
+        if scan is None and _shareable(partition, offset):
             data, following = await shared.read(partition.data.log_version, offset, limit, read)
         else:
             data, following = await read()
         if wanted.due is not None and offset < log.start_offset:
             # Messages were removed during the read, perhaps after it had found its first one.
-            begin = min(log.start_offset, _first_offset(data) if data else following)
+            begin = min(log.start_offset, _first_read(data, following, scan))
             if begin > offset:
-                yield _gap(begin)
+                yield _gap(begin, scan)
+                first = begin
         offset = following
-        if data:
+        if scan is not None:
+            scan.note(first, offset, len(data), partition.data.sent)
+        elif data:
             partition.data.sent.add(offset - first, len(data), time.monotonic())
+        if data:
             yield Frames(data)
+
+
+async def _wait_filtered(partition: Partition, scan: Scan, tail: _Tail | None, offset: int) -> int:
+    """Wait at the end of a partition, at most until a report is due. Returns the offset to continue at."""
+    with trio.move_on_at(scan.deadline):
+        await (partition.waiters.wait() if tail is None else tail.follow(offset))
+    return offset if tail is None else tail.offset
 
 
 def _begin(partition: Partition) -> int:
@@ -253,37 +295,47 @@ def _begin(partition: Partition) -> int:
     return max(partition.data.log.start_offset, partition.data.model.purged)
 
 
-def _gap(following: int) -> Frames:
-    """Tell the client that all messages before an offset are gone."""
-    return Frames(EMPTY_MESSAGE + message_frame(api_pb2.Message(offset=following).SerializeToString()))
+def _gap(following: int, scan: Scan | None) -> Frames:
+    """Tell the client that all messages between its position and an offset are gone."""
+    gap = EMPTY_MESSAGE + message_frame(api_pb2.Message(offset=following).SerializeToString())
+    return Frames(gap if scan is None else scan.report() + gap)
 
 
-def _first_offset(frames: bytes) -> int:
-    """The offset of the first message in a read."""
+def _first_read(frames: bytes, following: int, scan: Scan | None) -> int:
+    """The first offset that a read has found, even if a filter has left it out; otherwise `following`."""
+    if scan is not None and scan.only.first >= 0:
+        return scan.only.first
+    if not frames:
+        return following
     _, length = PREFIX.unpack_from(frames)
     return api_pb2.Message.FromString(frames[PREFIX_SIZE : PREFIX_SIZE + length]).offset
 
 
 class _Tail:
-    """A subscription at the end of a partition. It sends new messages while the task sleeps."""
+    """A subscription at the end of a partition. It sends new messages while the task sleeps.
 
-    __slots__ = ("_offset", "_outlet", "_partition", "_replica", "_shared")
+    Attributes:
+        offset: the next offset to read.
+    """
 
-    def __init__(self, partition: Partition, shared: FrameCache, outlet: Outlet, *, replica: bool) -> None:
+    __slots__ = ("_outlet", "_partition", "_replica", "_scan", "_shared", "offset")
+
+    def __init__(self, partition: Partition, shared: FrameCache, outlet: Outlet, wanted: Range) -> None:
         self._partition = partition
-        self._replica = replica
+        self._replica = wanted.replica
+        self._scan = wanted.scan
         self._shared = shared
         self._outlet = outlet
-        self._offset = 0
+        self.offset = 0
 
     async def follow(self, offset: int) -> int:
         """Send committed messages from `offset` on. Returns the offset at which the task has to continue."""
-        self._offset = offset
+        self.offset = offset
         await self._partition.waiters.wait(self._serve)
-        return self._offset
+        return self.offset
 
     def _serve(self) -> bool:
-        partition, offset = self._partition, self._offset
+        partition, offset = self._partition, self.offset
         limit = partition.data.high_watermark + 1
         # In these cases the subscription ends, and its task has to send the reason.
         if not _may_be_read(partition, replica=self._replica) or partition.model.readonly:
@@ -299,6 +351,8 @@ class _Tail:
             read = partial(
                 partition.data.log.reader.read_frames, offset, limit, partition.prefix, most, nowait=True
             )
+            if self._scan is not None:
+                return self._serve_filtered(self._scan, read, limit)
             if _shareable(partition, offset):
                 data, following = self._shared.read_at_once(partition.data.log_version, offset, limit, read)
             else:
@@ -309,8 +363,18 @@ class _Tail:
             if not self._outlet.send_at_once(data):
                 return False
             partition.data.sent.add(following - offset, len(data), time.monotonic())
-        self._offset = following
+        self.offset = following
         return following >= limit
+
+    def _serve_filtered(self, scan: Scan, read: Callable[..., Read], limit: int) -> bool:
+        scan.only.reset()
+        data, following = read(only=scan.only)
+        if data and not self._outlet.send_at_once(data):
+            return False
+        deadline = scan.deadline
+        scan.note(self.offset, following, len(data), self._partition.data.sent)
+        self.offset = following
+        return following >= limit and scan.deadline == deadline  # the task waits for the time of a report
 
 
 def _shareable(partition: Partition, offset: int) -> bool:
@@ -321,25 +385,39 @@ def _shareable(partition: Partition, offset: int) -> bool:
 
 
 async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames]:
-    offset = wanted.start
+    offset, scan = wanted.start, wanted.scan
     floor = wanted.stop
     assert floor is not None, "a reverse range always has an end"
     # Messages may be removed meanwhile. The subscription then ends at the new start of the log.
     while offset >= (floor := max(floor, partition.data.start_offset)):
         _check_running(partition, wanted)
         last = offset
-        data, offset = await _read(partition, offset, floor, reverse=True)
-        if data:
+        data, offset = await _read(partition, offset, floor, scan, reverse=True)
+        if scan is not None and scan.newest_only and data:
+            if not scan.only.deleted:
+                partition.data.sent.add(1, len(data), time.monotonic())
+                yield Frames(data)
+            scan.report()  # discarded: its position is before the message
+            return
+        if scan is not None:
+            scan.note(last, max(offset, floor - 1), len(data), partition.data.sent)
+            if scan.deadline <= trio.current_time():
+                data += scan.report()
+        elif data:
             partition.data.sent.add(last - offset, len(data), time.monotonic())
+        if data:
             yield Frames(data)
 
 
-async def _read(partition: Partition, offset: int, bound: int, *, reverse: bool) -> tuple[bytes, int]:
+async def _read(partition: Partition, offset: int, bound: int, scan: Scan | None, *, reverse: bool) -> Read:
     """Read one batch, in a worker thread if it is not in memory. Wait for the repair of damage."""
     while True:
         try:
             log = partition.data.log
             read = log.reader.read_frames_reverse if reverse else log.reader.read_frames
+            if scan is not None:
+                filtered = partial(read, offset, bound, partition.prefix, READ_BYTES, only=scan.only)
+                return await scan.read(filtered, abs(bound - offset))
             try:
                 return read(offset, bound, partition.prefix, READ_BYTES, nowait=True)
             except BlockingIOError:
