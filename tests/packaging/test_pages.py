@@ -168,7 +168,7 @@ def test_commands_in_the_migration_table_work(reader, client):
 def test_short_python_examples_run(server, capsys):
     """Those of docs/client.md that are marked `py`. The longer ones run in test_client_docs.py."""
     examples = [block for block in blocks(ROOT / "docs" / "client.md") if block.kind == "py"]
-    assert len(examples) == 2
+    assert len(examples) == 3
     for block in examples:
         code = block.text.replace("127.0.0.1:9292", server.address)
         space: dict = {}

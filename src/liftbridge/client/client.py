@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import ssl
 import zlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any
@@ -30,7 +30,9 @@ from liftbridge.client.errors import (
     StreamExistsError,
 )
 from liftbridge.client.existing_stream import compare
+from liftbridge.client.filters import Filter
 from liftbridge.client.groups import Consumer
+from liftbridge.client.latest import Search
 from liftbridge.client.numbering import Producers
 from liftbridge.client.options import Options
 from liftbridge.client.partition_watch import FirstPartition, PartitionWatch
@@ -42,6 +44,7 @@ from liftbridge.client.subscription import OnGap, Subscription, Wanted, leader_i
 from liftbridge.client.values import (
     Ack,
     AckPolicy,
+    Message,
     Metadata,
     PartitionInfo,
     StartPosition,
@@ -448,6 +451,9 @@ class Client:
         reverse: bool = False,
         resume: bool = False,
         read_replica: bool = False,
+        subjects: Iterable[str] | None = None,
+        keys: Iterable[bytes] | None = None,
+        headers: Mapping[str, bytes | None] | None = None,
         on_gap: OnGap | None = None,
     ) -> Subscription:
         """Read a stream: `async with client.subscribe("s", all_partitions=True) as messages: async for ...`.
@@ -464,6 +470,9 @@ class Client:
             reverse: from start towards older messages; ends at the oldest.
             resume: resume the partition if it is paused, now or while it is read.
             read_replica: any in-sync replica may answer, and may lag behind.
+            subjects: only messages with one of these subjects, which may have the wildcards of NATS.
+            keys: only messages with one of these keys.
+            headers: only messages with all of these headers. The value None stands for any.
             on_gap: is called with a `Gap` when retention has removed messages before they were read. A
                 warning is logged as well, and `Subscription.missing` counts them.
 
@@ -471,16 +480,50 @@ class Client:
             The subscription; entering it raises what `Subscription` tells, and `NotFoundError`.
 
         Raises:
-            ValueError: a position makes no sense, or both a partition and all partitions are asked for.
+            ValueError: a position or a filter makes no sense, or both a partition and all partitions are
+                asked for.
         """
         if all_partitions and partition is not None:
             raise ValueError("give either a partition or all_partitions=True")
-        wanted = Wanted(stream, partition or 0, start, stop, reverse, resume, read_replica)
+        only = Filter.of(subjects, keys, headers)
+        wanted = Wanted(stream, partition or 0, start, stop, reverse, resume, read_replica, filter=only)
         if all_partitions:
             return WholeStream(self._router, wanted, self._options, on_gap, self.partition_watch)
         if partition is None:
             return FirstPartition(self._router, wanted, self._options, on_gap, self.partition_watch)
         return Subscription(self._router, wanted, self._options, on_gap)
+
+    async def latest(
+        self,
+        stream: str,
+        *,
+        key: bytes | None = None,
+        subject: str | None = None,
+        headers: Mapping[str, bytes | None] | None = None,
+        partition: int | None = None,
+        resume: bool = False,
+        timeout: float | None = None,
+    ) -> Message | None:
+        """Return the newest message with a key, a subject or headers; None if the stream has none.
+
+        The servers search from the end of the stream, so an old or missing key takes longer than a new one.
+        In a compacted stream, a key has no message if its newest one has expired or is a tombstone.
+
+        Args:
+            subject: may have the wildcards of NATS.
+            headers: as for `subscribe`.
+            partition: the only one to search. Without it, the timestamps of all partitions decide.
+            resume: resume partitions that are paused.
+            timeout: for the whole search. Without it, the search goes on while it makes progress.
+
+        Raises:
+            NotFoundError: there is no such stream or partition.
+            PartitionPausedError: a partition is paused.
+            ValueError: the subject is invalid.
+        """
+        only = Filter.of(None if subject is None else [subject], None if key is None else [key], headers)
+        wanted = Wanted(stream, resume=resume, filter=only)
+        return await Search(self._router, self._options, wanted).run(partition, timeout)
 
     @asynccontextmanager
     async def consumer(
@@ -492,6 +535,9 @@ class Client:
         start: StartPosition = "new",
         checkpoint_interval: float = 5.0,
         handover: float = 0.5,
+        subjects: Iterable[str] | None = None,
+        keys: Iterable[bytes] | None = None,
+        headers: Mapping[str, bytes | None] | None = None,
         on_gap: OnGap | None = None,
     ) -> AsyncIterator[Consumer]:
         """Become a member of a consumer group: `async with client.consumer("g", streams=["s"]) as messages`.
@@ -505,6 +551,8 @@ class Client:
             start: where a partition begins that the group has not read yet.
             checkpoint_interval: seconds between two checkpoints, 0 for none but the last.
             handover: seconds a new owner of a partition gives the old one to store how far it came.
+            subjects, keys, headers: filters, as for `subscribe`. What they leave out counts as handled for
+                the whole group, so all members should have the same.
             on_gap: as for `subscribe`.
 
         Raises:
@@ -525,6 +573,7 @@ class Client:
             fetch_cursor=self.fetch_cursor,
             set_cursor=self._set_position,
             on_gap=on_gap,
+            only=Filter.of(subjects, keys, headers),
         )
         await consumer.join()
         try:

@@ -13,6 +13,8 @@ A position belongs to one stream, and not to a later one with the same name. A m
 the creation time, and sends that time with each position. If the stream was replaced, it starts again from
 the beginning.
 
+Messages that a filter leaves out count as handled when all messages before them are.
+
 Three details differ from the Go client. A member keeps its subscriptions to partitions that it keeps when the
 epoch changes. It asks again immediately when it learns of a new epoch. And it joins again when the group no
 longer knows it.
@@ -45,6 +47,7 @@ from liftbridge.client.errors import (
     StatusCode,
     StreamDeletedError,
 )
+from liftbridge.client.filters import Filter
 from liftbridge.client.heartbeats import Heartbeats
 from liftbridge.client.membership import Membership, Standing
 from liftbridge.client.options import Options
@@ -118,6 +121,10 @@ class _Place:
     """Nothing of it is handed out any more."""
 
 
+_Delivery = tuple[_Place, list[Message], int]
+"""Messages of a partition, and the offset up to which a filter has left out the following ones, or -1."""
+
+
 class Consumer:
     """Messages of the partitions that the group has given to this member; made by `Client.consumer`.
 
@@ -138,6 +145,7 @@ class Consumer:
         fetch_cursor: FetchCursor,
         set_cursor: SetCursor,
         on_gap: OnGap | None = None,
+        only: Filter | None = None,
     ) -> None:
         if not streams:
             raise ValueError("a consumer needs the names of streams: pass streams=[...]")
@@ -153,6 +161,7 @@ class Consumer:
         self._fetch_cursor = fetch_cursor
         self._set_cursor = set_cursor
         self._on_gap = on_gap
+        self._filter = only
         self._cursor_id = f"__group:{group}"
         self._membership = Membership(
             router, options.timeout, group, consumer, list(names_of(streams)), start=_encoded(start)
@@ -162,9 +171,10 @@ class Consumer:
         self._places: dict[tuple[str, int], _Place] = {}
         self._positions: dict[tuple[str, int], _Position] = {}
         self._handing_over: set[_Place] = set()
-        self._sender, self._receiver = anyio.create_memory_object_stream[tuple[_Place, list[Message]]](1)
+        self._sender, self._receiver = anyio.create_memory_object_stream[_Delivery](1)
         self._batch: list[Message] = []
         self._batch_place: _Place | None = None
+        self._batch_end = -1
         self._current: tuple[_Place, int] | None = None  # handed out, not handled yet
         self._turns = Turns()
         self._let_go = Wakeup()
@@ -198,10 +208,12 @@ class Consumer:
                 if message.offset > place.position.handled:
                     self._current = place, message.offset
                     return message
+            if self._batch_end >= 0:
+                self._note_left_out()
             if self._closed:
                 raise ClientClosedError("a consumer is read inside of its `async with` block")
             try:
-                self._batch_place, batch = await self._receiver.receive()
+                self._batch_place, batch, self._batch_end = await self._receiver.receive()
             except anyio.EndOfStream:
                 if self._failure is not None:
                     raise self._failure from None
@@ -244,6 +256,14 @@ class Consumer:
                 place.position.handled = offset
             self._current = None
             self._let_go.wake()
+
+    def _note_left_out(self) -> None:
+        """Move the position over what a filter has left out behind the batch, which is handled."""
+        place, end, self._batch_end = self._batch_place, self._batch_end, -1
+        if place is not None and not place.revoked:
+            position = place.position
+            if end > max(position.handled, position.stored):
+                position.handled = end
 
     async def _store(self, place: _Place) -> None:
         position = place.position
@@ -459,7 +479,9 @@ class Consumer:
         opened_behind = last
         member = Member(self.group, self.id, self._membership.epoch)
         start = self._start_behind(last)
-        wanted = Wanted(place.stream, place.partition, start=start, resume=True, member=member)
+        wanted = Wanted(
+            place.stream, place.partition, start=start, resume=True, member=member, filter=self._filter
+        )
         async with AsyncExitStack() as stack:
             subscription = Subscription(self._router, wanted, self._options, self._note_gap)
             async with self._opening:
@@ -479,20 +501,23 @@ class Consumer:
                 last = messages.begin - 1
             while True:
                 try:
-                    batch = await messages.batch()
+                    progress = await messages.progress()
                 except LogTruncatedError as error:
                     return await self._go_back(place, error.found)
-                if not batch:
+                if progress is None:
                     break
                 if messages.faults != faults:  # it was opened again, maybe by a server that started anew
                     faults = messages.faults
                     await self._check_same(place)
-                if batch[0].offset <= opened_behind:
-                    return await self._go_back(place, batch[0].offset)
+                batch = progress.messages
+                first = batch[0].offset if batch else progress.offset
+                if first <= opened_behind:
+                    return await self._go_back(place, first)
                 opened_behind = -1
                 fresh = [message for message in batch if message.offset > last]
-                if fresh:
-                    await self._sender.send((place, fresh))
+                end = progress.offset if progress.skipped and progress.offset > last else -1
+                if fresh or end >= 0:
+                    await self._sender.send((place, fresh, end))
         return None
 
     async def _go_back(self, place: _Place, following: int) -> int:

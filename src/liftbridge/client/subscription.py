@@ -12,6 +12,10 @@ Retention or a purge may remove messages before a slow reader gets them. The ser
 oldest one. A client that sends the metadata `liftbridge-gaps` is told so: an empty message, and a message
 that has only the offset where it continues. Other messages are never empty.
 
+With a filter, the server also reports its position in this way, and the subscription continues there after a
+fault. A server that does not confirm the filter sends all messages, and the client checks them. Each attempt
+decides that anew, because the servers of a cluster may have different versions.
+
 Tests: tests/client/test_client_routing.py, tests/client/test_client_faults.py.
 """
 
@@ -19,8 +23,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timezone
+from itertools import groupby
 from operator import length_hint
 from types import TracebackType
 
@@ -46,6 +51,7 @@ from liftbridge.client.errors import (
     UnauthenticatedError,
     UnavailableError,
 )
+from liftbridge.client.filters import CONFIRMED, Filter
 from liftbridge.client.options import Options
 from liftbridge.client.routing import Pauses, Router
 from liftbridge.client.turns import Turns
@@ -53,6 +59,7 @@ from liftbridge.client.values import (
     Gap,
     Message,
     PartitionInfo,
+    Progress,
     StartPosition,
     StopPosition,
     Timestamp,
@@ -104,6 +111,8 @@ class Wanted:
     resume: bool = False
     read_replica: bool = False
     member: Member | None = None
+    filter: Filter | None = None
+    newest_only: bool = False
 
     def __post_init__(self) -> None:
         if isinstance(self.start, str) and self.start not in ("new", "earliest", "latest"):
@@ -162,8 +171,11 @@ class Subscription:
         self._call: Call | None = None
         self._arrived: Iterator[Message] = iter(())
         self._handshake: list[bytes] = []  # what came with it
-        self._last: int | None = None  # offset of the last message that has arrived
-        self._gap_follows = False  # an empty message has come, which announces where the log begins
+        self._last: int | None = None  # offset of the last message that has arrived or was left out
+        self._filter = wanted.filter or None
+        self._confirmed = False  # the server of the current call applies the filter
+        self._reached = Progress(wanted.partition, [], -1, 0)  # with a filter: the latest, without messages
+        self._gap_follows = False  # an empty message has come, which announces a gap or a position
         self._gap_end = 0  # where the last gap ended; a later one begins there or behind it
         self._lost: RpcError | None = None  # why it has to be opened again, until it is
         self._at_once = False  # whether the first attempt to do so needs no pause before it
@@ -225,15 +237,36 @@ class Subscription:
         """
         return list(self._arrived) or await self._batch()
 
+    async def progress(self) -> Progress | None:
+        """As `batch`, but it also returns when a filter has only left out messages. None at the end.
+
+        So a program can store a cursor, or show how far a search is, while no message passes.
+        """
+        if messages := list(self._arrived):
+            last = messages[-1]
+            return Progress(last.partition, messages, last.offset, last.timestamp)
+        if self._filter is None:
+            self._arrived = iter(await self._batch())
+            return await self.progress() if length_hint(self._arrived) else None
+        raw = await self._next_encoded()
+        return None if raw is None else replace(self._reached, messages=[message_of(item) for item in raw])
+
     async def encoded_batch(self) -> list[bytes]:
         """As `batch`, but each message is an encoded `Message` of proto/api.proto.
 
         Programs that copy streams save time by it. Do not use it beside `batch` or iteration.
         """
         raw = await self._receive()
-        if raw:
+        if raw and self._filter is None:
             self._note(message_of(raw[0]), message_of(raw[-1]))
         return raw
+
+    async def _next_encoded(self) -> list[bytes] | None:
+        """As `encoded_batch`, but empty if only `_reached` has moved, and None at the end."""
+        if self._filter is None:
+            return await self.encoded_batch() or None
+        raw = await self._receive(positions=True)
+        return None if self._ended else raw
 
     async def _batch(self) -> list[Message]:
         raw = await self._receive()
@@ -241,11 +274,13 @@ class Subscription:
             return []
         self._turns.begin()
         messages = [message_of(item) for item in raw]
-        self._note(messages[0], messages[-1])
+        if self._filter is None:
+            self._note(messages[0], messages[-1])
         return messages
 
-    async def _receive(self) -> list[bytes]:
-        """The messages that arrive next; none at the end."""
+    async def _receive(self, *, positions: bool = False) -> list[bytes]:
+        """The messages that arrive next; none at the end. With `positions`, also none if only `_reached` has
+        moved."""
         while True:
             # Here, as a cancellation behind `receive` would lose what it has returned.
             await anyio.lowlevel.checkpoint()
@@ -265,11 +300,43 @@ class Subscription:
             except RpcError as error:
                 await self._on_end(call, error)
                 continue
-            if b"" in raw or self._gap_follows:
+            if self._filter is not None:
+                raw = self._take_filtered(raw, self._filter)
+                if not raw and not (positions and self._reached.skipped):
+                    continue
+            elif b"" in raw or self._gap_follows:
                 raw = self._take_gaps(raw)
                 if not raw:
                     continue
             return raw
+
+    def _take_filtered(self, raw: list[bytes], wanted: Filter) -> list[bytes]:
+        """Return the messages that pass, report gaps, and set `_reached`."""
+        kept: list[bytes] = []
+        last, skipped = None, 0
+        for is_message, items in groupby(raw, bool):
+            run = list(items)
+            if not is_message:
+                self._gap_follows = True
+                continue
+            if self._gap_follows:
+                self._gap_follows = False
+                left_out = api_pb2.Message.FromString(run[0]).skipped
+                notice = message_of(run.pop(0))
+                if left_out:
+                    last, skipped = notice, skipped + left_out
+                    self._note(notice, notice)
+                else:
+                    self._report_gap([], notice.offset)
+            if run:
+                last = message_of(run[-1])
+                self._note(message_of(run[0]), last)
+                passed = run if self._confirmed else [item for item in run if wanted.passes(message_of(item))]
+                skipped += len(run) - len(passed)
+                kept += passed
+        offset, timestamp = (-1, 0) if last is None else (last.offset, last.timestamp)
+        self._reached = Progress(self._wanted.partition, [], offset, timestamp, skipped)
+        return kept
 
     def _take_gaps(self, raw: list[bytes]) -> list[bytes]:
         """Report the gaps that the server announces, and return the messages."""
@@ -309,9 +376,10 @@ class Subscription:
         """Remember how far the received messages go."""
         if self._check_next:
             self._check_next = False
-            if self._last is not None and not self._wanted.reverse and first.offset <= self._last:
+            wanted = self._wanted
+            if self._last is not None and not wanted.reverse and first.offset <= self._last:
                 self.close()
-                raise LogTruncatedError(first.stream, first.partition, self._last + 1, first.offset)
+                raise LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, first.offset)
         self._last = max(last.offset, self._gap_end - 1)
         self._faulty = None
 
@@ -326,11 +394,15 @@ class Subscription:
             readISRReplica=wanted.read_replica,
             resume=wanted.resume,
             reverse=wanted.reverse,
+            newestOnly=wanted.newest_only,
         )
         if wanted.member is not None:
             request.consumer.groupId = wanted.member.group
             request.consumer.consumerId = wanted.member.consumer
             request.consumer.groupEpoch = wanted.member.epoch
+        if self._filter is not None:
+            self._filter.fill(request)
+            request.reportSkipped = True
         relative = wanted.stop == "latest" or (wanted.start in ("new", "latest") and not wanted.reverse)
         newest = await self._newest() if relative else None
         if wanted.stop == "latest" and newest == -1:
@@ -423,6 +495,7 @@ class Subscription:
         self._call = call
         self._lost = None
         self._handshake = first[1:]
+        self._confirmed = CONFIRMED in call.leading
         self._gap_follows = False
         self._check_next = True
         self._live_since = anyio.current_time()

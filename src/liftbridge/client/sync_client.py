@@ -16,13 +16,14 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from liftbridge.client import client, cluster, groups, publish_future, publishing, subscription
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.sync_loop import EventLoop, Held
-from liftbridge.client.values import Ack, Message, Outgoing
+from liftbridge.client.values import Ack, Message, Outgoing, Progress
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -174,6 +175,7 @@ class Subscription(_Facade[subscription.Subscription]):
         super().__init__(loop, original)
         self._held = Held(loop, original)
         self._arrived: deque[Message] = deque()
+        self._progress: Progress | None = None
 
     def __enter__(self) -> Subscription:
         self._held.open()
@@ -181,6 +183,7 @@ class Subscription(_Facade[subscription.Subscription]):
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._arrived.clear()
+        self._progress = None
         with suppress(ClientClosedError):  # then it has ended, too
             self._held.close(failed=error is not None)
 
@@ -205,14 +208,34 @@ class Subscription(_Facade[subscription.Subscription]):
         arrived, self._arrived = self._arrived, deque()
         return list(arrived)
 
+    def progress(self) -> Progress | None:
+        """As `batch`, but it also returns when a filter has only left out messages. None at the end.
+
+        So a program can store a cursor, or show how far a search is, while no message passes.
+        """
+        if not self._arrived and self._progress is None:
+            self._loop.run(self._fetch_progress)
+        found, self._progress = self._progress, None
+        messages = self.batch() if self._arrived else []
+        if found is None and messages:
+            return Progress(messages[-1].partition, messages, messages[-1].offset, messages[-1].timestamp)
+        return None if found is None else replace(found, messages=messages)
+
     encoded_batch = _blocking(subscription.Subscription.encoded_batch)
 
     async def _fetch(self) -> None:
+        self._progress = None
         self._arrived.extend(await self._original.batch())
+
+    async def _fetch_progress(self) -> None:
+        self._progress = await self._original.progress()
+        if self._progress is not None:
+            self._arrived.extend(self._progress.messages)
 
     def close(self) -> None:
         """End the subscription: the server is told to stop. What has arrived and was not read is dropped."""
         self._arrived.clear()
+        self._progress = None
         self._loop.call(self._original.close)
 
     @property
@@ -334,6 +357,7 @@ class Client(_Facade[client.Client]):
         client.Client.publisher, lambda loop, block: _Block(loop, block, Publisher), "Block[Publisher]"
     )
     subscribe = _making(client.Client.subscribe, Subscription, "Subscription")
+    latest = _blocking(client.Client.latest)
     consumer = _making(
         client.Client.consumer, lambda loop, block: _Block(loop, block, Consumer), "Block[Consumer]"
     )

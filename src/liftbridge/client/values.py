@@ -83,6 +83,21 @@ class Gap:
         return self.next - self.first
 
 
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The next messages of a partition, and how far it has been read with them."""
+
+    partition: int
+    messages: list[Message]
+    """Empty if a filter has left out all of them."""
+    offset: int
+    """The last offset that was returned or left out: the one to store as a cursor."""
+    timestamp: int
+    """The time of the partition at that offset, 0 if unknown."""
+    skipped: int = 0
+    """How many offsets a filter has left out since the progress before."""
+
+
 class Ack(NamedTuple):
     """That a message is stored."""
 

@@ -28,7 +28,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.partition_watch import PartitionWatch
 from liftbridge.client.routing import Router
 from liftbridge.client.subscription import OnGap, Subscription, Wanted, is_empty_range
-from liftbridge.client.values import Gap, Message, StreamInfo
+from liftbridge.client.values import Gap, Message, Progress, StreamInfo
 from liftbridge.client.wakeups import Wakeup
 
 
@@ -45,7 +45,7 @@ class WholeStream(Subscription):
         self._tasks: anyio.abc.TaskGroup | None = None
         self._known: set[int] = set()
         self._reading: dict[int, Subscription | None] = {}  # None until it is live
-        self._queue: deque[tuple[list[bytes], anyio.Event]] = deque()
+        self._queue: deque[tuple[list[bytes], Progress, anyio.Event]] = deque()
         self._changed = Wakeup()
         self._read_only: PartitionReadonlyError | None = None
         self._failure: LiftbridgeError | None = None
@@ -91,7 +91,13 @@ class WholeStream(Subscription):
             self._tasks.cancel_scope.cancel()
         self._changed.wake()
 
-    async def _receive(self) -> list[bytes]:
+    async def _receive(self, *, positions: bool = False) -> list[bytes]:
+        while True:
+            messages = await self._take()
+            if messages or positions or self._ended:
+                return messages
+
+    async def _take(self) -> list[bytes]:
         # Nothing may wait behind `popleft`: a cancellation would lose messages.
         await anyio.lowlevel.checkpoint()
         while not self._queue:
@@ -106,7 +112,7 @@ class WholeStream(Subscription):
                     raise failure
                 return []
             await self._changed.wait()
-        messages, taken = self._queue.popleft()
+        messages, self._reached, taken = self._queue.popleft()
         taken.set()
         return messages
 
@@ -143,11 +149,11 @@ class WholeStream(Subscription):
                 self._reading[wanted.partition] = subscription
                 self._changed.wake()
                 faults = 0
-                while messages := await subscription.encoded_batch():
+                while (messages := await subscription._next_encoded()) is not None:
                     self.faults += subscription.faults - faults
                     faults = subscription.faults
                     taken = anyio.Event()
-                    self._queue.append((messages, taken))
+                    self._queue.append((messages, subscription._reached, taken))
                     self._changed.wake()
                     await taken.wait()
         except PartitionReadonlyError as error:
