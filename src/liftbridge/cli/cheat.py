@@ -21,6 +21,8 @@ liftbridge pub --stream orders --key ann 'a value'    with a key
 liftbridge sub orders                                 print all messages, then new ones until Ctrl-C
 liftbridge sub orders --last 10 -v                    the newest ten, with times, keys and headers
 liftbridge sub orders --from '1h ago' --until-end -a  the last hour of all partitions, in the order of time
+liftbridge sub orders --subject 'shop.*.paris'        only some messages; also --key and --header
+liftbridge get orders ann                             the newest value of a key
 liftbridge group describe billing                     positions and lag of a consumer group
 liftbridge cluster status                             what is wrong with the cluster, if anything
 liftbridge context save prod --server logs-1:9292     keep a connection under a name; --context prod uses it

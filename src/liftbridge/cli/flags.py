@@ -107,6 +107,7 @@ COMMANDS = {
     "stream": "create, list, look at, delete, pause, resume streams, make them read-only",
     "publish": "publish messages: one, or the lines of a file",
     "subscribe": "print the messages of a stream",
+    "get": "print the newest message of a key or subject",
     "cursor": "read and set stored positions",
     "group": "look at consumer groups and their lag",
     "backup": "write streams to a file, with the positions of consumers and groups",

@@ -1,6 +1,6 @@
-"""The messages that `liftbridge subscribe` prints: which ones, and in which form.
+"""The messages that `liftbridge subscribe` and `liftbridge get` print: which ones, and in which form.
 
-Tests: tests/cli/test_cli_subscribe.py.
+Tests: tests/cli/test_cli_subscribe.py, tests/cli/test_cli_filters.py.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import as_json, bytes_as_json, bytes_as_text, plain, time_as_text
-from liftbridge.cli.values import raw_bytes
+from liftbridge.cli.values import argument, check_text, raw_bytes
 
 if TYPE_CHECKING:
     from liftbridge.client import Message
@@ -21,32 +21,71 @@ if TYPE_CHECKING:
 ADDED_HEADERS = ("subject", "reply")
 
 
-def filter_of(options: argparse.Namespace) -> Callable[[Message], bool]:
-    """Whether a message fits all filters of the command line. Raises CommandError."""
-    keys = None if options.key is None else {raw_bytes(key) for key in options.key}
-    headers = [
-        (name, raw_bytes(value) if sign else None)
-        for name, sign, value in (text.partition("=") for text in options.header)
-    ]
+def add_header_filter(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument(
+        "--header",
+        action="append",
+        default=[],
+        type=argument(check_text),
+        metavar="NAME[=VALUE]",
+        help="it has this header; may be repeated: all of them",
+    )
+
+
+def headers_of(options: argparse.Namespace) -> dict[str, bytes | None] | None:
+    """The headers that a message must have. None if a name has two values, so that no message fits."""
+    headers: dict[str, bytes | None] = {}
+    for name, sign, text in (each.partition("=") for each in options.header):
+        if not sign:
+            headers.setdefault(name, None)
+        elif headers.get(name) in (None, raw_bytes(text)):
+            headers[name] = raw_bytes(text)
+        else:
+            return None
+    return headers
+
+
+def check_filter(
+    subjects: list[str] | None, keys: list[bytes] | None, headers: dict[str, bytes | None] | None
+) -> None:
+    """Raise CommandError if the client would refuse a filter."""
+    from liftbridge.client.filters import Filter
+
     try:
-        pattern = None if options.key_match is None else re.compile(raw_bytes(options.key_match))
-    except re.error as error:
-        raise CommandError(f"--key-match {options.key_match!r}: {error}", Exit.USAGE) from error
+        Filter.of(subjects, keys, headers)
+    except ValueError as error:
+        raise CommandError(str(error), Exit.USAGE) from error
 
-    def wanted(message: Message) -> bool:
-        if keys is not None and message.key not in keys:
-            return False
-        if pattern is not None and not pattern.search(message.key):
-            return False
-        return all(
-            name in message.headers and value in (None, message.headers[name]) for name, value in headers
-        )
 
-    return wanted
+class Choice:
+    """The filters of `liftbridge subscribe`. Raises CommandError.
+
+    Attributes:
+        subjects, keys, headers: those that servers apply, as the client takes them.
+    """
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.subjects: list[str] | None = options.subject
+        self.keys = None if options.key is None else [raw_bytes(key) for key in options.key]
+        self.headers = headers_of(options)
+        check_filter(self.subjects, self.keys, self.headers)
+        try:
+            self._pattern = None if options.key_match is None else re.compile(raw_bytes(options.key_match))
+        except re.error as error:
+            raise CommandError(f"--key-match {options.key_match!r}: {error}", Exit.USAGE) from error
+
+    def wanted(self, message: Message) -> bool:
+        """Whether a message that the client returns fits the other filters, too."""
+        return self.headers is not None and (self._pattern is None or bool(self._pattern.search(message.key)))
 
 
 def form_of(options: argparse.Namespace, *, several: bool) -> Callable[[Message], bytes]:
     """How a message is printed; with `several` partitions each line begins with the partition."""
+    if options.format is not None:
+        if options.json:
+            raise CommandError("--format cannot be used with --json: choose one form", Exit.USAGE)
+        chosen: Callable[[Message], bytes] = options.format
+        return chosen
     if options.json:
         return lambda message: as_json(message_document(message))
     if options.raw:

@@ -9,6 +9,8 @@ Several partitions are read in two steps. First comes what they have when the co
 order of time (`time_order.py`). Then each is read from there on, and messages are printed as they arrive.
 With `--all-partitions`, partitions that are added meanwhile are read from their first message.
 
+Servers apply `--subject`, `--key` and `--header`. This command applies `--key-match`.
+
 Without a stop position, the command waits for more messages, and continues after a fault for as long as the
 client does. `--follow` does so for ever.
 
@@ -27,7 +29,8 @@ from typing import TYPE_CHECKING
 from liftbridge.bench.progress import ProgressBar
 from liftbridge.cli.deferred import lc, trio
 from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.messages import filter_of, form_of
+from liftbridge.cli.message_format import add_forms
+from liftbridge.cli.messages import Choice, add_header_filter, form_of
 from liftbridge.cli.output import Output, note, plain
 from liftbridge.cli.positions import Last, add_positions, check_offsets, check_positions, ends_of, is_time
 from liftbridge.cli.session import Parser, add_connection, completes, run
@@ -71,23 +74,20 @@ def parser() -> argparse.ArgumentParser:
     top.add_argument("--read-replica", action="store_true", help="any in-sync replica may answer")
     chosen = top.add_argument_group("filters", "A message is printed when all of them fit.")
     chosen.add_argument(
+        "--subject",
+        action="append",
+        type=argument(check_text),
+        metavar="SUBJECT",
+        help="this subject, which may have the wildcards * and >; may be repeated: any of them",
+    )
+    chosen.add_argument(
         "--key", action="append", metavar="KEY", help="this key; may be repeated: any of them"
     )
     chosen.add_argument(
         "--key-match", metavar="REGEX", help="the key matches, anywhere unless ^ and $ are used"
     )
-    chosen.add_argument(
-        "--header",
-        action="append",
-        default=[],
-        type=argument(check_text),
-        metavar="NAME[=VALUE]",
-        help="it has this header; may be repeated: all of them",
-    )
-    form = top.add_mutually_exclusive_group()
-    form.add_argument("--raw", action="store_true", help="print values as they are, each with a newline")
-    form.add_argument("--null", "-0", action="store_true", help="the same, each with a NUL byte")
-    form.add_argument("--verbose", "-v", action="store_true", help="print times, keys and headers, too")
+    add_header_filter(chosen)
+    add_forms(top)
     add_connection(top)
     top.set_defaults(run=_command)
     return top
@@ -108,12 +108,19 @@ async def _subscribe_as_member(options: argparse.Namespace, client: lc.Client, o
     out count as read, too.
     """
     start = _start_of_group(options)
-    wanted, form = filter_of(options), form_of(options, several=True)
+    choice, form = Choice(options), form_of(options, several=True)
     left = options.count
     await client.stream(options.stream)  # else the group would wait for the stream
-    async with client.consumer(options.group, streams=[options.stream], start=start) as messages:
+    async with client.consumer(
+        options.group,
+        streams=[options.stream],
+        start=start,
+        subjects=choice.subjects,
+        keys=choice.keys,
+        headers=choice.headers,
+    ) as messages:
         async for message in messages:
-            if wanted(message):
+            if choice.wanted(message):
                 await output.stream(form(message))
                 left = None if left is None else left - 1
             if left == 0:
@@ -141,16 +148,16 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Out
     if options.reverse and isinstance(start, Last):
         count = min(start.count, count or start.count)
         start = "latest"
-    wanted = filter_of(options)
+    choice = Choice(options)
     info = await _stream(client, options.stream)
     partitions = _partitions(options, info, output)
-    reading = _Reading(client, options, info, stop)
+    reading = _Reading(client, options, info, stop, choice)
     ends: Mapping[int, int] = {}
     if len(partitions) > 1 or isinstance(start, (int, Last)) or isinstance(stop, int):
         ends = await ends_of(client, info, partitions)
         check_offsets(start, stop, ends, (lambda text: None) if options.reverse else output.note)
-    starts = await reading.starts(start, partitions, ends, wanted)
-    printer = _Printer(output, form_of(options, several=len(partitions) > 1), wanted, count)
+    starts = await reading.starts(start, partitions, ends)
+    printer = _Printer(output, form_of(options, several=len(partitions) > 1), choice.wanted, count)
     with reading.progress(output):
         async with watching(reading.subscriptions), trio.open_nursery() as readers:
             printer.on_full = readers.cancel_scope.cancel
@@ -198,12 +205,18 @@ class _Reading:
     """The partitions that are read."""
 
     def __init__(
-        self, client: lc.Client, options: argparse.Namespace, info: StreamInfo, stop: StopPosition
+        self,
+        client: lc.Client,
+        options: argparse.Namespace,
+        info: StreamInfo,
+        stop: StopPosition,
+        choice: Choice,
     ) -> None:
         self._client = client
         self._options = options
         self._info = info
         self._stop = stop
+        self._choice = choice
         self._progress: ProgressBar | None = None
         self._total = self._done = 0
         self._open = 0  # partitions that are read to their end
@@ -222,7 +235,6 @@ class _Reading:
         start: StartPosition | Last,
         partitions: Sequence[int],
         ends: Mapping[int, int],
-        wanted: Callable[[Message], bool],
     ) -> dict[int, StartPosition]:
         """Where each partition begins."""
         if not isinstance(start, Last):
@@ -232,7 +244,7 @@ class _Reading:
             for number in partitions:
                 newest = self._messages(number, "latest", None, reverse=True)
                 sources[number] = await stack.enter_async_context(aclosing(newest))
-            begins = await begin_of_newest(sources, start.count, wanted)
+            begins = await begin_of_newest(sources, start.count, self._choice.wanted)
         found = {number: begins.get(number, ends[number] + 1) for number in partitions}
         if isinstance(self._stop, int):
             return {number: begin for number, begin in found.items() if begin <= self._stop}
@@ -331,20 +343,30 @@ class _Reading:
             reverse=reverse,
             resume=self._options.resume,
             read_replica=self._options.read_replica,
+            subjects=self._choice.subjects,
+            keys=self._choice.keys,
+            headers=self._choice.headers,
         )
-        async with aclosing(batches(subscription, "latest" if finite else stop, self.subscriptions)) as found:
-            async for batch in found:
+        async with aclosing(_steps(subscription, "latest" if finite else stop, self.subscriptions)) as steps:
+            async for step in steps:
+                batch = step.messages
                 kept = (
                     batch if floor is None else [message for message in batch if message.timestamp >= floor]
                 )
+                if step.skipped:
+                    await self._count(step.skipped)
                 if kept:
                     yield kept
-                if len(kept) < len(batch):
+                if len(kept) < len(batch) or (floor is not None and 0 < step.timestamp < floor):
                     return
 
     async def _print(self, batch: Sequence[Message], printer: _Printer) -> None:
         await printer.add(batch)
-        self._done += len(batch)
+        await self._count(len(batch))
+
+    async def _count(self, read: int) -> None:
+        """Move the bar by so many messages."""
+        self._done += read
         if self._progress is not None and self._progress.shown:
             if not self._total:
                 info = await self._client.stream(self._options.stream)
@@ -362,12 +384,22 @@ async def batches(
 ) -> AsyncGenerator[list[Message], None]:
     """The messages of a subscription as they arrive; nothing when there are none in its range, and when
     the partition is read-only its end. `live` has the subscription while it is read."""
+    async with aclosing(_steps(subscription, stop, live)) as steps:
+        async for step in steps:
+            if step.messages:
+                yield step.messages
+
+
+async def _steps(
+    subscription: lc.Subscription, stop: StopPosition, live: list[lc.Subscription]
+) -> AsyncGenerator[lc.Progress, None]:
+    """As `batches`, with the position. A step has no messages if a filter has left out all."""
     try:
         async with subscription:
             live.append(subscription)
             try:
-                while batch := await subscription.batch():
-                    yield batch
+                while step := await subscription.progress():
+                    yield step
             finally:
                 live.remove(subscription)
     except lc.PartitionReadonlyError:
