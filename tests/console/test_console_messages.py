@@ -70,6 +70,38 @@ def test_a_filter_searches_on(console, many):
     assert list(chain(*rest)) == [number for number in reversed(range(100)) if "9" in str(number)]
 
 
+@pytest.fixture(scope="module")
+def keyed(stubs):
+    """As `many`, with keys and headers."""
+    create(stubs, "keyed", partitions=3)
+    for number in range(60):
+        fields = {"key": b"k%d" % (number % 20), "headers": {"tens": b"%d" % (number // 10)}}
+        publish(stubs, "keyed", [b"%d" % number], number % 3, **fields)
+    return "keyed"
+
+
+@pytest.mark.parametrize(("back", "start"), [(1, "latest"), (0, "earliest")])
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        ({"key": "k1"}, [1, 21, 41]),
+        ({"key": "k1", "text": "4"}, [41]),
+        ({"header": "tens=5", "subject": "keyed.*"}, [50, 52, 53, 55, 56, 58, 59]),
+        ({"header": "tens", "key": "k0"}, [0, 20, 40]),
+        ({"header": "Tens"}, []),
+    ],
+)
+def test_servers_check_exact_filters(console, keyed, back, start, wanted, expected):
+    found = pages(console, stream=keyed, back=back, start=start, count=2, exact=1, **wanted)
+    assert list(chain(*found)) == (expected[::-1] if back else expected)
+
+
+def test_a_search_counts_what_servers_leave_out(console, keyed):
+    assert console.get("messages", stream=keyed, back=1, exact=1, key="none")["scanned"] == 60
+    assert "empty token" in console.get("messages", 400, stream=keyed, exact=1, subject="keyed.")["error"]
+    assert len(console.get("messages", stream=keyed, back=1, subject="keyed.")["messages"]) == 40
+
+
 def test_an_empty_stream_has_no_messages(console, stubs):
     create(stubs, "empty", partitions=2)
     for start, back in (("latest", 1), ("earliest", 0), ("5", 0), ("1h ago", 1)):

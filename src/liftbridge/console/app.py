@@ -353,7 +353,8 @@ def _rows(request: Request) -> dict[str, int]:
 
 
 def _filter_of(request: Request) -> Filter:
-    return Filter(*(text_of(request, name, "") for name in ("text", "key", "subject", "header")))
+    text, key, subject, header = (text_of(request, name, "") for name in ("text", "key", "subject", "header"))
+    return Filter(text, key, subject, header, exact=whole_of(request, "exact", 0, most=1) == 1)
 
 
 def _start_of(text: str) -> StartPosition:

@@ -4,6 +4,7 @@ Several partitions are merged by time. Each gives as many messages as a page has
 end may have more behind its last one, so the page ends there: what lies behind comes with the next page.
 
 A filter may have to read much. After a few seconds the page has what was found, and says how far that is.
+Servers check what they can, and report their position while nothing passes.
 
 Invariants: a page ends in bounded time, and keeps only the beginnings of long messages. Reading changes
 nothing, so a paused partition is left out and named.
@@ -13,14 +14,14 @@ Tests: tests/console/test_console_messages.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
 
 import anyio
 
 from liftbridge import client as lc
-from liftbridge.client import Message, StartPosition, Timestamp
+from liftbridge.client import Message, Progress, StartPosition, Timestamp
 from liftbridge.console.answers import RefusedError, explained
 from liftbridge.console.shown import PREVIEW, Filter, Place, message_document
 
@@ -116,13 +117,14 @@ async def _read(
         start=start,
         stop=None if wanted.backward else "latest",
         reverse=wanted.backward,
+        **wanted.filter.in_server(),
     )
     with anyio.CancelScope(deadline=deadline):
         async with limit:
             try:
                 async with subscription:
-                    while batch := await subscription.batch():
-                        if _take(wanted, part, batch):
+                    while progress := await subscription.progress():
+                        if _take(wanted, part, progress):
                             return
                 part.complete = True
             except (lc.InvalidArgumentError, lc.PartitionReadonlyError):
@@ -132,21 +134,30 @@ async def _read(
                 part.complete = True
 
 
-def _take(wanted: Wanted, part: _Part, batch: Iterable[Message]) -> bool:
+def _take(wanted: Wanted, part: _Part, progress: Progress) -> bool:
     """Keep what fits; returns whether that is enough."""
-    for message in batch:
+    for message in progress.messages:
         part.scanned += 1
-        # The clock of a server may have gone back. The order of a partition is that of its offsets.
-        time = message.timestamp
-        if part.last is not None:
-            time = min(time, part.last.time) if wanted.backward else max(time, part.last.time)
-        place = Place(time, message.partition, message.offset)
-        part.last = place
+        place = _move(wanted, part, Place(message.timestamp, message.partition, message.offset))
         if wanted.is_behind(place) and wanted.filter.lets(message):
             part.found.append((place, message_document(message, PREVIEW)))
             if len(part.found) >= wanted.count:
                 return True
+    if progress.skipped:
+        part.scanned += progress.skipped
+        if progress.timestamp:
+            _move(wanted, part, Place(progress.timestamp, progress.partition, progress.offset))
     return False
+
+
+def _move(wanted: Wanted, part: _Part, place: Place) -> Place:
+    """Note that a partition was read up to a place. Returns the place in the order of the page."""
+    # The clock of a server may have gone back. The order of a partition is that of its offsets.
+    if part.last is not None:
+        time = (min if wanted.backward else max)(place.time, part.last.time)
+        place = Place(time, place.partition, place.offset)
+    part.last = place
+    return place
 
 
 def _merged(wanted: Wanted, parts: dict[int, _Part]) -> dict[str, object]:

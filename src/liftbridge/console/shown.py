@@ -8,8 +8,10 @@ from __future__ import annotations
 import base64
 import re
 from dataclasses import dataclass
+from typing import TypedDict
 
 from liftbridge.client import Message
+from liftbridge.client.filters import Filter as ServerFilter
 from liftbridge.console.answers import RefusedError
 
 PREVIEW = 600
@@ -54,6 +56,14 @@ def message_document(message: Message, most: int | None = None) -> dict[str, obj
     }
 
 
+class InServer(TypedDict, total=False):
+    """The filters of `Client.subscribe`."""
+
+    subjects: list[str]
+    keys: list[bytes]
+    headers: dict[str, bytes | None]
+
+
 @dataclass(frozen=True)
 class Filter:
     """Which messages are wanted; all of what is given has to fit.
@@ -63,16 +73,41 @@ class Filter:
         key: is in the key.
         subject: is in the subject; with `*` or `>` a pattern of NATS.
         header: `NAME`, or `NAME=TEXT` for one whose value has the text.
+        exact: key, subject and header have to be equal to what is given. Servers can check that, so only the
+            messages that fit are read.
+
+    Raises RefusedError if an exact subject is invalid.
     """
 
     text: str = ""
     key: str = ""
     subject: str = ""
     header: str = ""
+    exact: bool = False
+
+    def __post_init__(self) -> None:
+        if self.exact and self.subject and (wrong := _refusal_of(self.subject)):
+            raise RefusedError(400, wrong, "Write a whole subject, or search for a part of it.")
+
+    def in_server(self) -> InServer:
+        """The part that servers check. `lets` checks the rest."""
+        found = InServer()
+        pattern = "*" in self.subject or ">" in self.subject
+        if self.subject and (self.exact or pattern) and not _refusal_of(self.subject):
+            found["subjects"] = [self.subject]
+        if self.exact and self.key:
+            found["keys"] = [self.key.encode()]
+        if self.exact and self.header:
+            name, sign, value = self.header.partition("=")
+            found["headers"] = {name.strip(): value.encode() if sign else None}
+        return found
 
     def lets(self, message: Message) -> bool:
+        """Whether a message fits that has passed `in_server`."""
         if self.text and self.text.encode().lower() not in message.value.lower():
             return False
+        if self.exact:
+            return True
         if self.key and self.key.encode() not in message.key:
             return False
         if self.subject and not _fits(self.subject, message.subject):
@@ -83,6 +118,15 @@ class Filter:
             held = found.get(name.strip().lower())
             return held is not None and value.encode() in held
         return True
+
+
+def _refusal_of(subject: str) -> str:
+    """Why servers refuse a subject as a filter; empty if they do not."""
+    try:
+        ServerFilter.of([subject])
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def _fits(wanted: str, subject: str) -> bool:

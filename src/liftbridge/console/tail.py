@@ -62,7 +62,8 @@ class Feed:
 
     async def _follow(self, partition: int) -> None:
         try:
-            async with self.client.subscribe(self.stream, partition, start="new") as subscription:
+            only = self.filter.in_server()
+            async with self.client.subscribe(self.stream, partition, start="new", **only) as subscription:
                 self._note_opened(partition)
                 while batch := await subscription.batch():
                     wanted = [message for message in batch if self.filter.lets(message)]

@@ -156,7 +156,8 @@ export function Messages({ at, stream }) {
   const live = at.live === "1";
   const single = stream.partitions === 1 || Boolean(at.partition);
   const filter = Object.fromEntries(FILTERS.map((name) => [name, at[name] || ""]));
-  const where = { stream: stream.name, partition: at.partition || "", ...filter };
+  const exact = at.match !== "part"; // servers check exact filters, which is much faster
+  const where = { stream: stream.name, partition: at.partition || "", ...filter, exact };
   const backward = !at.start;
   const pages = usePages({ ...where, start: at.start || "latest", back: backward });
   const tail = useTail(where, live, pages.again);
@@ -178,9 +179,13 @@ export function Messages({ at, stream }) {
         onClick=${() => change({ live: !live, start: "" })}><i></i>Live</button>
     </div>
     ${more && html`<div class="tools filters">
-      <${Search} value=${at.key} label="Key" placeholder="Key contains" onSearch=${(key) => change({ key })} />
+      <${Search} value=${at.key} label="Key" placeholder=${exact ? "Key" : "Key contains"} onSearch=${(key) => change({ key })} />
       <${Search} value=${at.subject} label="Subject" placeholder="Subject, such as orders.*" onSearch=${(subject) => change({ subject })} />
       <${Search} value=${at.header} label="Header" placeholder="Header, or header=value" onSearch=${(header) => change({ header })} />
+      <select value=${exact ? "" : "part"} aria-label="How filters match" onChange=${(event) => change({ match: event.target.value })}>
+        <option value="">Exact match</option>
+        <option value="part">Partial match (slower)</option>
+      </select>
     </div>`}
     ${tail.error && html`<p class="missing">${tail.error.message}</p>`}
     ${tail.leftOut > 0 && html`<p class="missing">${whole(tail.leftOut)} messages came too fast and are not shown here.</p>`}
