@@ -142,6 +142,20 @@ def test_messages_that_were_left_out_are_no_gap(current):
         assert gaps == [lc.Gap(name, 0, 1, 4)]
 
 
+def test_a_subscription_continues_at_its_reported_position(tmp_path):
+    with Server(tmp_path, CONFIG) as restarted, sync.connect(restarted.address) as client:
+        restarted.config["listen"] = restarted.address
+        name = create(client)
+        publish(client, name, "xxx")
+        with client.subscribe(name, 0, start=0, keys=[b"k"]) as messages:
+            assert messages.progress().offset == 2
+            assert restarted.stop() == 0
+            restarted.start()
+            publish(client, name, "x")
+            progress = messages.progress()
+            assert (progress.offset, progress.skipped, messages.faults) == (3, 1, 1)
+
+
 def test_a_subscription_continues_across_an_upgrade_and_back(tmp_path):
     """Each server decides anew who applies the filter."""
     servers = Servers(tmp_path, 2)

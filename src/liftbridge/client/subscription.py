@@ -242,14 +242,14 @@ class Subscription:
 
         So a program can store a cursor, or show how far a search is, while no message passes.
         """
-        if messages := list(self._arrived):
-            last = messages[-1]
-            return Progress(last.partition, messages, last.offset, last.timestamp)
-        if self._filter is None:
-            self._arrived = iter(await self._batch())
-            return await self.progress() if length_hint(self._arrived) else None
-        raw = await self._next_encoded()
-        return None if raw is None else replace(self._reached, messages=[message_of(item) for item in raw])
+        if self._filter is not None and not length_hint(self._arrived):
+            raw = await self._next_encoded()
+            return None if raw is None else replace(self._reached, messages=list(map(message_of, raw)))
+        messages = list(self._arrived) or await self._batch()
+        if not messages:
+            return None
+        last = messages[-1]
+        return Progress(last.partition, messages, last.offset, last.timestamp)
 
     async def encoded_batch(self) -> list[bytes]:
         """As `batch`, but each message is an encoded `Message` of proto/api.proto.
