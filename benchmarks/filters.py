@@ -6,6 +6,7 @@ Each stream gets the same messages of 100 bytes of JSON on about 10,000 subjects
 with wildcard subjects that 100 %, 1 % and 0.001 % of the messages pass. The messages of the stream `keyed`
 also have a key and a header, and are chosen by those. A client in C counts what arrives. The time includes
 the creation of the subscription, the files are in the page cache, and the best of `--repeat` runs counts.
+JetStream can need hours when all messages pass, so it then delivers only the first `--jetstream-limit`.
 
 A second table has the time of `Client.latest` and of a publish, alone and beside searches that find nothing.
 """
@@ -95,15 +96,15 @@ async def reached(stored: Callable[[], Awaitable[int]], count: int) -> None:
             await trio.sleep(0.002)
 
 
-async def measure(read: Callable[[], Awaitable[Received]], pid: int, options: argparse.Namespace) -> Row:
-    """Return the checked messages per second and per second of the server's CPU, in millions."""
+async def measure(read: Callable[[], Awaitable[Received]], pid: int, checked: int, repeat: int) -> Row:
+    """Return the millions of messages checked per second, and the CPU time of the server for each in ns."""
     runs = []
-    for _ in range(options.repeat):
+    for _ in range(repeat):
         before = cpu_seconds(pid) or 0.0
         received = await read()
         runs.append(((received.end_ns - received.begin_ns) / 1e9, (cpu_seconds(pid) or 0.0) - before))
     seconds, cpu = min(runs)
-    return [f"{options.messages / seconds / 1e6:.2f}", f"{cpu:.2f}", f"{options.messages / cpu / 1e6:.2f}"]
+    return [f"{checked:,}", f"{checked / seconds / 1e6:.3f}", f"{cpu / checked * 1e9:,.0f}"]
 
 
 def filters_of(name: str) -> Iterator[tuple[str, str, dict[str, Any], int]]:
@@ -140,7 +141,14 @@ async def liftbridge(name: str, directory: Path, options: argparse.Namespace) ->
                     async with replay.connect(address(server.address, 9292), WINDOW) as subscriber:
                         return await subscriber.subscribe(request, options.messages // CYCLE * passing)
 
-                rows.append([f"Liftbridge, {name}", kind, share, *await measure(read, server.pid, options)])
+                rows.append(
+                    [
+                        f"Liftbridge, {name}",
+                        kind,
+                        share,
+                        *await measure(read, server.pid, options.messages, options.repeat),
+                    ]
+                )
             return rows, await waits(client) if name == "keyed" else []
 
 
@@ -177,6 +185,11 @@ class FilteredConsumer(OrderedConsumer):
         super().__init__(connection, inbox, kind)
         self._subject = subject
 
+    def _check(self, messages: int, *, whole: bool) -> None:
+        """Accept a run that has ended early at the limit."""
+        if self.messages < messages or not self._subject.endswith(".*.*"):
+            super()._check(messages, whole=whole)
+
     def _creation(self, stream: str, name: str, start: str) -> bytes:
         command, body, _ = super()._creation(stream, name, start).split(b"\r\n")
         _, subject, reply, _ = command.decode().split()
@@ -204,19 +217,25 @@ async def jetstream(directory: Path, options: argparse.Namespace) -> list[Row]:
         await target.create()
         await fill(nats.url, options.messages, target.count)
         rows = []
-        for share, token, passing in SHARES:
+        for share, token, passing in reversed(SHARES):  # a consumer that was left early keeps the server busy
+            checked = min(options.messages, options.jetstream_limit) if passing == CYCLE else options.messages
 
-            async def read(token: str = token, passing: int = passing) -> Received:
+            async def read(token: str = token, passing: int = checked * passing // CYCLE) -> Received:
                 inbox = f"_INBOX.{time.monotonic_ns()}"
                 with sockets.connect(where) as connection:
                     subscriptions = f"SUB {inbox}.messages 1\r\nSUB {inbox}.answer 2\r\n".encode()
                     sockets.greet(connection, subscriptions, headers=True)
                     connection.settimeout(None)
                     consumer = FilteredConsumer(connection, inbox, options.consumer, f"{STREAM}.{token}.*")
-                    return await consumer.run(STREAM, options.messages // CYCLE * passing)
+                    return await consumer.run(STREAM, passing)
 
             rows.append(
-                [f"JetStream, {options.consumer}", "subject", share, *await measure(read, pid, options)]
+                [
+                    f"JetStream, {options.consumer}",
+                    "subject",
+                    share,
+                    *await measure(read, pid, checked, options.repeat),
+                ]
             )
         return rows
 
@@ -232,7 +251,7 @@ async def run(options: argparse.Namespace) -> None:
             else:
                 found = await liftbridge(name, Path(directory), options)
                 rates, times = rates + found[0], times + found[1]
-    head = ("", "filter", "pass", "million checked per second", "CPU seconds", "million per CPU second")
+    head = ("", "filter", "pass", "checked", "million per second", "ns of server CPU each")
     print(table(head, rates))
     if times:
         print()
@@ -246,6 +265,7 @@ def main() -> int:
     parser.add_argument("--messages", type=int, default=10_000_000, help="in each stream (10,000,000)")
     parser.add_argument("--streams", default=",".join(names), help=f"which of {', '.join(names)} (all)")
     parser.add_argument("--repeat", type=int, default=3, help="runs of each filter (3)")
+    parser.add_argument("--jetstream-limit", type=int, default=50_000, help="messages, if all pass (50,000)")
     parser.add_argument("--consumer", choices=KINDS, default=KINDS[0], help="of JetStream (push)")
     parser.add_argument("--data-dir", type=Path, help="where the servers store messages")
     options = parser.parse_args()

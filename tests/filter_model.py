@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-TOKENS = ("a", "b", "ab", "é", "a*", ">b")
+TOKENS = ("a", "b", "ab", "é", "a*", ">b", "long-one-a", "long-one-b", "x" * 125)
 KEYS = (b"", b"k", b"k1", b"k2", b"\x00", b"\xff" * 200)
 NAMES = ("h", "H", "hh", "", "ü")
 VALUES = (b"", b"v", b"vv", b"\x00\xff", b"w" * 300)

@@ -115,10 +115,13 @@ cdef extern from "native/batch.h" nogil:
         const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound)
 
 cdef extern from "native/filter.h" nogil:
+    const size_t FILTER_WORK
+
     ctypedef struct filter_text:
         uint64_t hash
         const uint8_t* data
         size_t length
+        size_t literal
 
     ctypedef struct filter_list:
         filter_text* texts
@@ -130,6 +133,7 @@ cdef extern from "native/filter.h" nogil:
         filter_list patterns
         filter_list names
         filter_list values
+        bint keyless
         bint newest_only
         bint expired_deletes
         bint tombstone_deletes
@@ -1201,7 +1205,7 @@ cdef class Segment:
             max_bytes: approximate size of the result. It has at least one record, and usually whole batches.
             nowait: raise BlockingIOError instead of waiting for the disk.
             now: without records that have expired at this time (ns). 0 for the current time.
-            only: without records that do not pass this filter. The read then checks about `max_bytes` of records.
+            only: without records that do not pass this filter. The read then checks a few times `max_bytes` at most.
 
         The result may be empty although the range continues. Raises CorruptBatchError if the first record is damaged.
         Records before damage are returned.
@@ -1365,7 +1369,7 @@ cdef class Segment:
         try:
             if only is not None:
                 w.filter = &only.rules
-                first = self._affordable(&w, first, last, soft)
+                first = self._affordable(&w, first, last, soft * FILTER_WORK)
             while True:
                 if only is not None:
                     only.reset()

@@ -61,12 +61,13 @@ def random_log(directory, rng):
         compact_min_dirty_ratio=0,
     )
     log = Log.open(directory, stream_id=STREAM, partition=3, options=options, keyring=KEYRING)
+    epoch = rng.choice([0, 10**18])  # the length of a timestamp decides where the subject is
     for _ in range(30):
         builder = BatchBuilder()
         for number in range(log.next_offset, log.next_offset + rng.choice([1, 3, 40])):
             builder.add_record(
                 value=rng.choice([None, b"", b"J\x03\n\x01h", rng.randbytes(200)]),
-                timestamp=1000 * (number + 1),
+                timestamp=epoch + 1000 * (number + 1),
                 subject=filter_model.subject(rng).encode(),
                 reply=rng.choice([b"", b"inbox"]),
                 key=rng.choice([None, b"%d" % number, *filter_model.KEYS]),
@@ -77,7 +78,7 @@ def random_log(directory, rng):
             )
         log.writer.append(builder)
     if options.compact:
-        log.maintenance.compact(10**18, log.next_offset, UNTHROTTLED)
+        log.maintenance.compact(2 * 10**18, log.next_offset, UNTHROTTLED)
     return log
 
 
@@ -156,7 +157,7 @@ def test_a_read_that_finds_nothing_is_short(tmp_path, compression, reverse):
     log = open_log(tmp_path, compression=compression)
     for first in range(0, 10_000, 100):
         log.writer.append(numbered(first, 100, size=1000))
-    assert len(list(reads(log, RecordFilter(keys=[b"none"]), 0, 9999, reverse=reverse))) >= 15
+    assert len(list(reads(log, RecordFilter(keys=[b"none"]), 0, 9999, reverse=reverse))) >= 8
     log.close()
 
 

@@ -134,8 +134,8 @@ class LogReader:
             prefix: encoded fields of Message that every message gets (stream, partition).
             max_bytes: approximate size of the result. It has at least one record, if there is any.
             nowait: raise BlockingIOError instead of waiting for the disk.
-            only: return only records that pass this filter. The read then checks about `max_bytes` of
-                records in one segment, so it is short even if none passes.
+            only: return only records that pass this filter. The read then checks a few times `max_bytes`
+                at most, in one segment, so it is short even if none passes.
 
         Without records in the range, the result is empty, and the offset is `limit` or past the end. It is
         also empty after a long part of the log without records, and the next read continues there. Raises

@@ -8,19 +8,25 @@
  * There is no index. Keys and subjects without wildcards are found by their hash in a sorted list, so their number
  * hardly matters, and no choice of them makes the search slow.
  *
- * Invariant: record_check has accepted each record. The fields after the reply subject are checked here.
+ * Most records of a search fail on the hash of their key or on their subject. These are tried first, without decoding
+ * the rest.
+ *
+ * Invariant: everything here handles any bytes, and record_check has accepted each record that passes.
  */
 #ifndef LIFTBRIDGE_FILTER_H
 #define LIFTBRIDGE_FILTER_H
 
 #include "batch.h"
 
-#define FILTER_CODED_COST 4096 /* opening a coded body takes as long as checking so many bytes */
+#define FILTER_WORK 4           /* a read ends after work for so many times the requested bytes */
+#define FILTER_CODED_FACTOR 4   /* a byte of a coded body is so much more work */
+#define FILTER_CODED_COST 16384 /* opening a coded body takes as long as checking so many bytes */
 
 typedef struct {
     uint64_t hash;
     const uint8_t *data;
     size_t length;
+    size_t literal; /* of a pattern: the bytes before its first wildcard */
 } filter_text;
 
 typedef struct {
@@ -32,6 +38,7 @@ typedef struct {
     filter_list keys, subjects;  /* sorted by filter_sort */
     filter_list patterns;        /* subjects with wildcards */
     filter_list names, values;   /* of headers. A value without data stands for any */
+    int keyless;                 /* the empty key is one of the keys */
     int newest_only;             /* a read keeps only the last record that passes */
     int expired_deletes;         /* with newest_only: expired records are checked, too, and delete their keys */
     int tombstone_deletes;       /* with newest_only: so do records without a value */
@@ -109,12 +116,13 @@ static inline const uint8_t *proto_field_read(const uint8_t *p, const uint8_t *e
     }
 }
 
-static inline int key_passes(const filter_list *keys, const uint8_t *record, const record_ref *ref)
+static inline int key_passes(const record_filter *filter, const uint8_t *record, const record_ref *ref)
 {
+    const filter_list *keys = &filter->keys;
     const uint8_t *p = ref->payload, *end = p + ref->payload_len;
     proto_field field;
     if (!(load_u16(record + 8) & RECORD_HAS_KEY))
-        return list_has(keys, list_find(keys, xxh64(p, 0)), p, 0);
+        return filter->keyless;
     const filter_text *text = list_find(keys, load_u64(record + RECORD_HEADER));
     while (text != NULL && (p = proto_field_read(p, end, &field)) != NULL)
         if (field.tag == TAG_KEY)
@@ -126,7 +134,14 @@ static inline int key_passes(const filter_list *keys, const uint8_t *record, con
 static inline int pattern_matches(const filter_text *pattern, const uint8_t *s, size_t length)
 {
     const uint8_t *p = pattern->data, *p_end = p + pattern->length, *s_end = s + length;
-    for (;; p++, s++) { /* both are at the start of a token */
+    size_t literal = pattern->literal;
+    if (length < literal)
+        return 0;
+    if (literal >= 8 ? load_u64(p + literal - 8) != load_u64(s + literal - 8) || load_u64(p) != load_u64(s) ||
+                           (literal > 16 && memcmp(p, s, literal) != 0)
+                     : memcmp(p, s, literal) != 0)
+        return 0;
+    for (p += literal, s += literal;; p++, s++) { /* both are at the start of a token */
         if (p_end - p == 1 && *p == '>')
             return 1;
         if (p < p_end && *p == '*' && (p + 1 == p_end || p[1] == '.')) {
@@ -144,11 +159,9 @@ static inline int pattern_matches(const filter_text *pattern, const uint8_t *s, 
     }
 }
 
-static inline int subject_passes(const record_filter *filter, const record_ref *ref)
+static inline int subject_passes(const record_filter *filter, const uint8_t *subject, size_t length)
 {
     const filter_list *subjects = &filter->subjects;
-    const uint8_t *subject = ref->payload + ref->subject_at;
-    size_t length = ref->subject_len;
     if (subjects->count && list_has(subjects, list_find(subjects, xxh64(subject, length)), subject, length))
         return 1;
     for (size_t i = 0; i < filter->patterns.count; i++)
@@ -190,11 +203,37 @@ static inline int header_find(const record_ref *ref, const filter_text *name, pr
     return found;
 }
 
-static inline int record_passes(const record_filter *filter, const uint8_t *record, const record_ref *ref)
+enum { RECORD_FAILS, RECORD_UNDECIDED, RECORD_SUBJECT_PASSES };
+
+/* Tries what has a fixed place in a record of `size` bytes, which is not checked yet. */
+static inline int record_glance(const record_filter *filter, const uint8_t *record, uint32_t size)
 {
-    if (filter->keys.count && !key_passes(&filter->keys, record, ref))
+    const uint64_t continued = 0x8080808080808080u;
+    uint16_t flags = load_u16(record + 8), length = load_u16(record + 10);
+    size_t start = RECORD_HEADER + (flags & RECORD_HAS_KEY ? RECORD_KEY_HEADER : 0) +
+                   (flags & RECORD_EXPIRES ? RECORD_EXPIRY_HEADER : 0) +
+                   (flags & RECORD_NUMBERED ? RECORD_NUMBER_HEADER : 0);
+    if (size < start)
+        return RECORD_UNDECIDED;
+    if (filter->keys.count &&
+        !(flags & RECORD_HAS_KEY ? list_find(&filter->keys, load_u64(record + RECORD_HEADER)) != NULL : filter->keyless))
+        return RECORD_FAILS;
+    if (!filter->subjects.count && !filter->patterns.count)
+        return RECORD_SUBJECT_PASSES;
+    /* A timestamp after 1972 has a tag and nine bytes, and a short subject has a tag and one byte before it. */
+    const uint8_t *p = record + start;
+    if (length == 0 || length > 127 || size - start < 12u + length || (load_u64(p + 1) & continued) != continued ||
+        p[9] > 127 || p[11] != length)
+        return RECORD_UNDECIDED;
+    return subject_passes(filter, p + 12, length) ? RECORD_SUBJECT_PASSES : RECORD_FAILS;
+}
+
+/* Whether a checked record passes. `glance` is the result of record_glance. */
+static inline int record_passes(const record_filter *filter, const uint8_t *record, const record_ref *ref, int glance)
+{
+    if (filter->keys.count && !key_passes(filter, record, ref))
         return 0;
-    if ((filter->subjects.count || filter->patterns.count) && !subject_passes(filter, ref))
+    if (glance != RECORD_SUBJECT_PASSES && !subject_passes(filter, ref->payload + ref->subject_at, ref->subject_len))
         return 0;
     for (size_t i = 0; i < filter->names.count; i++) {
         const filter_text *wanted = &filter->values.texts[i];
@@ -209,7 +248,8 @@ static inline int record_passes(const record_filter *filter, const uint8_t *reco
 /* The work of checking a batch, in bytes. A compressed batch may be far more work than its size says. */
 static inline size_t batch_cost(uint16_t attributes, uint32_t raw_length)
 {
-    return (size_t)BATCH_HEADER + raw_length + (attributes & BATCH_CODED ? FILTER_CODED_COST : 0);
+    size_t size = (size_t)BATCH_HEADER + raw_length;
+    return attributes & BATCH_CODED ? size * FILTER_CODED_FACTOR + FILTER_CODED_COST : size;
 }
 
 static inline int64_t record_timestamp(const record_ref *ref)
@@ -219,35 +259,66 @@ static inline int64_t record_timestamp(const record_ref *ref)
     return (int64_t)stamp;
 }
 
-/*
- * Removes the records that do not pass from the list. Those from `from` on are of this batch. The other arguments are
- * those of batch_records.
- */
-static void filter_records(record_filter *filter, const uint8_t *records, const batch_info *info, int64_t first,
-                           int64_t now, const clock_errors *clock, int64_t bound, record_list *list, size_t from)
+/* As batch_records, for the records that pass. */
+static const char *filter_records(record_filter *filter, const uint8_t *records, const batch_info *info, int64_t first,
+                                  int64_t limit, int64_t now, const clock_errors *clock, int64_t bound,
+                                  record_list *list)
 {
-    const uint8_t *record = records;
-    size_t kept = from;
-    for (size_t i = from; i < list->count; i++) {
-        const record_ref *ref = &list->refs[i];
-        while (record + load_u32(record) <= ref->payload)
-            record += load_u32(record);
-        if (!record_passes(filter, record, ref))
-            continue;
-        if (filter->newest_only) {
-            kept = 0;
-            filter->deleted = (filter->tombstone_deletes && !(load_u16(record + 8) & RECORD_HAS_VALUE)) ||
-                              (ref->expiry && clock_expiry(clock, record_timestamp(ref), ref->expiry, bound) <= now);
+    const uint8_t *p = records, *end = records + info->raw_length;
+    const char *wrong = NULL;
+    size_t before = list->count;
+    int64_t last_delta = -1, timestamp;
+    record_ref ref, newest = {0};
+    int has_newest = 0, deleted = 0;
+
+    for (uint32_t i = 0, size = 0; i < info->count; i++, p += size) {
+        size = end - p < RECORD_SMALLEST ? 0 : load_u32(p);
+        uint32_t delta = size ? load_u32(p + 4) : 0;
+        if (size < RECORD_SMALLEST || size > (size_t)(end - p) || delta <= last_delta || delta > info->last_delta) {
+            wrong = "a record in it is malformed";
+            break;
         }
-        list->refs[kept++] = *ref;
+        last_delta = delta;
+        int64_t offset = info->base_offset + delta;
+        int glance = offset < first || offset >= limit ? RECORD_FAILS : record_glance(filter, p, size);
+        if (glance == RECORD_FAILS)
+            continue;
+        if (record_check(p, end, &delta, &timestamp, &ref) == NULL) {
+            wrong = "a record in it is malformed";
+            break;
+        }
+        ref.offset = offset;
+        int expired = ref.expiry && clock_expiry(clock, timestamp, ref.expiry, bound) <= now;
+        if ((expired && !filter->expired_deletes) || !record_passes(filter, p, &ref, glance))
+            continue;
+        if (record_list_reserve(list, 1) < 0) {
+            wrong = RECORDS_OUT_OF_MEMORY;
+            break;
+        }
+        if (filter->newest_only) {
+            newest = ref;
+            has_newest = 1;
+            deleted = expired || (filter->tombstone_deletes && !(load_u16(p + 8) & RECORD_HAS_VALUE));
+        } else {
+            list->refs[list->count++] = ref;
+        }
     }
-    list->count = kept;
+    if (wrong != NULL || p != end) {
+        list->count = before;
+        return wrong != NULL ? wrong : "bytes are left over after its records";
+    }
+    if (has_newest) {
+        list->refs[0] = newest;
+        list->count = 1;
+        filter->deleted = deleted;
+    }
     if (filter->cost == 0) {
         filter->first = info->base_offset > first ? info->base_offset : first;
         filter->oldest = info->base_timestamp;
     }
     filter->newest = info->max_timestamp;
     filter->cost += batch_cost(info->attributes, info->raw_length);
+    return NULL;
 }
 
 #endif

@@ -52,6 +52,12 @@ cdef class RecordFilter:
         fill_list(&self.rules.patterns, self.texts[2])
         fill_list(&self.rules.names, self.texts[3])
         fill_list(&self.rules.values, self.texts[4])
+        for number, pattern in enumerate(patterns):
+            for token in pattern.split(b"."):
+                if token in (b"*", b">"):
+                    break
+                self.rules.patterns.texts[number].literal += len(token) + 1
+        self.rules.keyless = b"" in self.texts[0]
         filter_sort(&self.rules.keys)
         filter_sort(&self.rules.subjects)
         self.comparisons = len(patterns) + len(names)

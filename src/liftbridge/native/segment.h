@@ -262,11 +262,9 @@ static int window_collect(window *w, uint64_t position, int64_t first, int64_t l
     if (records == NULL)
         return 0;
     int64_t now = window_now(w, info), bound = now < w->bound ? now : w->bound;
-    int64_t hidden = w->filter != NULL && w->filter->expired_deletes ? INT64_MIN : now; /* what has expired by then */
-    size_t before = list->count;
-    const char *reason = batch_records(records, info, first, limit, hidden, w->clock, bound, list);
-    if (reason == NULL && w->filter != NULL)
-        filter_records(w->filter, records, info, first, now, w->clock, bound, list, before);
+    const char *reason = w->filter == NULL
+                             ? batch_records(records, info, first, limit, now, w->clock, bound, list)
+                             : filter_records(w->filter, records, info, first, limit, now, w->clock, bound, list);
     if (reason == NULL)
         w->bad_first = w->bad_next = -1;
     else if (strcmp(reason, RECORDS_OUT_OF_MEMORY) == 0)
@@ -301,7 +299,7 @@ static size_t window_cost(const window *w, uint64_t position, uint64_t stop)
  * Collects the records with first <= offset < limit from `position` on. Ends after a batch if the frames have `soft`
  * bytes, and inside a batch if they have `hard` bytes. Adds the size of the frames to *total, and sets *next to the
  * offset at which to continue. The list may stay empty although *next has changed. Returns 0. On failure, returns -1
- * with an empty list, and sets w->error or w->reason. With a filter, it also ends after work for `soft` bytes.
+ * with an empty list, and sets w->error or w->reason. With a filter, it also ends after a limited work.
  */
 static int collect_forward(window *w, uint64_t position, int64_t first, int64_t limit, size_t prefix_len,
                            size_t soft, size_t hard, record_list *list, size_t *total, int64_t *next)
@@ -311,7 +309,9 @@ static int collect_forward(window *w, uint64_t position, int64_t first, int64_t 
     while (position < w->end && *total < soft) {
         if (list->count ? !window_holds_batch(w, position) : position > give_up && *next > first)
             return 0;
-        if (w->filter != NULL && *next > first && (w->filter->cost >= soft || !window_holds_batch(w, position)))
+        /* The window is not filled again for a small rest of the work. */
+        if (w->filter != NULL && *next > first &&
+            w->filter->cost + (window_holds_batch(w, position) ? 0 : soft) >= soft * FILTER_WORK)
             return 0;
         size_t i = list->count;
         if (!window_collect(w, position, first, limit, &info, list)) {
