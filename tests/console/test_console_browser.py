@@ -184,6 +184,15 @@ def test_steps_between_messages_pass_over_gaps(browser, url, console, stubs):
         page.get_by_role("heading", name=f"Message {first}").wait_for()
 
 
+@pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+def test_filters_match_exactly_or_in_part(browser, url, size):
+    with page_of(browser, f"{url}#/stream?name=shop-orders&key=customer", size) as page:
+        page.get_by_text("searched, and none fits").wait_for()
+        page.get_by_label("How filters match").select_option("part")
+        page.get_by_text("customer-1").first.wait_for()
+        assert page.evaluate("document.documentElement.scrollWidth") <= size[0]
+
+
 def test_new_messages_appear_by_themselves(browser, url, stubs):
     create(stubs, "live-page")
     with page_of(browser, f"{url}#/stream?name=live-page&live=1") as page:
