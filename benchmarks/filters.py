@@ -6,7 +6,8 @@ Each stream gets the same messages of 100 bytes of JSON on about 10,000 subjects
 with wildcard subjects that 100 %, 1 % and 0.001 % of the messages pass. The messages of the stream `keyed`
 also have a key and a header, and are chosen by those. A client in C counts what arrives. The time includes
 the creation of the subscription, the files are in the page cache, and the best of `--repeat` runs counts.
-JetStream can need hours when all messages pass, so it then delivers only the first `--jetstream-limit`.
+JetStream can need very long when all messages pass. So it then delivers only the first `--jetstream-limit`,
+once.
 
 A second table has the time of `Client.latest` and of a publish, alone and beside searches that find nothing.
 """
@@ -234,7 +235,7 @@ async def jetstream(directory: Path, options: argparse.Namespace) -> list[Row]:
                     f"JetStream, {options.consumer}",
                     "subject",
                     share,
-                    *await measure(read, pid, checked, options.repeat),
+                    *await measure(read, pid, checked, 1 if passing == CYCLE else options.repeat),
                 ]
             )
         return rows
@@ -265,7 +266,9 @@ def main() -> int:
     parser.add_argument("--messages", type=int, default=10_000_000, help="in each stream (10,000,000)")
     parser.add_argument("--streams", default=",".join(names), help=f"which of {', '.join(names)} (all)")
     parser.add_argument("--repeat", type=int, default=3, help="runs of each filter (3)")
-    parser.add_argument("--jetstream-limit", type=int, default=50_000, help="messages, if all pass (50,000)")
+    parser.add_argument(
+        "--jetstream-limit", type=int, default=100_000, help="messages, if all pass (100,000)"
+    )
     parser.add_argument("--consumer", choices=KINDS, default=KINDS[0], help="of JetStream (push)")
     parser.add_argument("--data-dir", type=Path, help="where the servers store messages")
     options = parser.parse_args()
