@@ -101,6 +101,7 @@ class Call:
         "_room",
         "_window_owed",
         "id",
+        "leading",
         "method",
         "on_messages",
         "send_window",
@@ -117,6 +118,8 @@ class Call:
         self.token = ""
         self.token_is_new = True
         """Whether the source of the token was asked for this call."""
+        self.leading: Mapping[str, str] = NO_METADATA
+        """The headers of the response."""
         self.trailing: dict[str, str] = {}
         """The metadata that came with the status."""
         self._inbound = bytearray()
@@ -712,7 +715,7 @@ class Connection:
             self.reset(call)
             self._end(call, headers)
         else:
-            self._heads[call.id] = headers
+            self._heads[call.id] = call.leading = headers
 
     def _end(self, call: Call, trailers: dict[str, str]) -> None:
         """The server has ended a call; its trailers tell how."""

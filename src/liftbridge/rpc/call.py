@@ -219,6 +219,7 @@ class Method:
     async def _invoke(self, stream: Stream, request: Request) -> None:
         argument: Any
         request.send = partial(_send, stream)
+        request.begin_response = stream.begin_response
         request.outlet = request.inlet = stream
         if self._streamed_request:
             argument = self._batches(stream) if self._raw else self._messages(stream)

@@ -225,6 +225,8 @@ class ApiServicer(api_grpc.APIServicer):
             self._groups.fences.check(partition, consumer)
         report_gaps = any(name == GAPS for name, _ in request.context.metadata)
         wanted = await resolve(partition, input_message, report_gaps=report_gaps)
+        if wanted.scan is not None:
+            request.begin_response(wanted.scan.CONFIRMATION)
         batches = deliver(partition, wanted, self._shared, request.outlet)
         if consumer.groupId:
             batches = self._groups.fences.hold(partition, consumer, batches)
