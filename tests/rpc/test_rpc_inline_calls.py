@@ -55,8 +55,14 @@ class Api(api_grpc.APIServicer):
 RESPONSE = length_prefixed(api_pb2.PublishResponse(correlationId="at once").SerializeToString())
 
 
+@pytest.fixture(params=[True, False], ids=["guarded", "unguarded"])
+def guarded(request):
+    """Without a guard, a call that arrives as a whole has no stream until it waits."""
+    return request.param
+
+
 @pytest.fixture
-async def api(nursery):
+async def api(nursery, guarded):
     api = Api()
 
     def guard(context, message, end):
@@ -65,7 +71,7 @@ async def api(nursery):
         if message.stream == "denied":
             raise rpc_error(StatusCode.PERMISSION_DENIED, "no")
 
-    api.server = RpcServer([api], guard=guard)
+    api.server = RpcServer([api], guard=guard if guarded else None)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     api.port = listeners[0].socket.getsockname()[1]
     await nursery.start(api.server.serve, listeners)
@@ -111,10 +117,10 @@ async def test_inline_call_can_be_answered_later(api, client):
     assert api.state == (2, 2, 0)
 
 
-async def test_declined_call_goes_to_the_handler(api, client):
+async def test_declined_call_goes_to_the_handler(api, client, guarded):
     assert await answer(client, await call(client, "task")) == "task"
     assert api.state == (1, 0, 1)
-    assert api.guarded == 1
+    assert api.guarded == guarded
 
 
 async def test_partial_request_goes_to_the_handler(api, client):
@@ -136,15 +142,20 @@ async def test_request_with_wrong_number_of_messages_is_refused(api, client, mes
 
 
 @pytest.mark.parametrize(
-    "stream, code, text", [("refuse", "5", "not here"), ("defect", "13", "KeyError"), ("denied", "7", "no")]
+    "guarded, stream, code, text",
+    [
+        *((guarded, "refuse", "5", "not here") for guarded in (True, False)),
+        *((guarded, "defect", "13", "KeyError") for guarded in (True, False)),
+        (True, "denied", "7", "no"),
+    ],
 )
-async def test_call_can_fail_at_once(api, client, caplog, stream, code, text):
+async def test_call_can_fail_at_once(api, client, caplog, guarded, stream, code, text):
     trailers = await client.trailers(await call(client, stream))
     assert trailers["grpc-status"] == code
     assert text in trailers["grpc-message"]
     assert ("KeyError" in caplog.text) == (stream == "defect")
     assert api.by_task == 0
-    assert api.guarded == 1
+    assert api.guarded == guarded
     assert await answer(client, await call(client, "now")) == "at once"
 
 
@@ -252,6 +263,13 @@ async def test_several_calls_in_one_read_are_served(api, client):
         if not any(frame.stream_id == stream_id and "END_STREAM" in frame.flags for frame in client.frames):
             await client.trailers(stream_id)
     assert api.state == (4, 3, 1)
+
+
+async def test_calls_that_are_answered_at_once_give_back_the_window_of_the_connection(api, client):
+    request = api_pb2.PublishRequest(stream="now", value=bytes(16_000)).SerializeToString()
+    for _ in range(1100):  # more than the window
+        assert (await client.trailers(await client.call("Publish", request)))["grpc-status"] == "0"
+        client.frames.clear()
 
 
 class Ended:

@@ -70,7 +70,11 @@ class Undecided(Exception):  # noqa: N818  # no error: the guard is asked again
 
 
 class Method:
-    """One method of a servicer, prepared for calls."""
+    """One method of a servicer, prepared for calls.
+
+    Attributes:
+        streamless: whether a call may begin without a stream. A guard needs one.
+    """
 
     __slots__ = (
         "_begin",
@@ -81,6 +85,7 @@ class Method:
         "_request_type",
         "_streamed_request",
         "_streamed_response",
+        "streamless",
     )
 
     def __init__(
@@ -96,6 +101,7 @@ class Method:
         self._name = name
         self._begin = begin
         self._guard = guard
+        self.streamless = begin is not None and guard is None
         self._function = function
         self._request_type: type[Message] = signature.request_type
         self._streamed_request = signature.cardinality in _STREAMED_REQUESTS
@@ -157,9 +163,8 @@ class Method:
         return True
 
     def begin_whole(self, connection: "Connection", stream_id: int, head: RequestHead, data: bytes) -> bool:
-        """Do as `begin` does, for a call that has no stream yet. A guard needs one."""
-        if self._begin is None or self._guard is not None or head.refusal is not None:
-            return False
+        """Do as `begin` does, for a call of a `streamless` method that has no stream yet."""
+        assert self._begin is not None, f"{self._name} needs a task"
         if head.timeout is not None and head.timeout <= 0:
             return False
         call = InlineCall(self, connection, stream_id, head, None)
@@ -302,6 +307,7 @@ class RawMethod(Method):
         self._max_message = max_message
         self._begin = None
         self._guard = None
+        self.streamless = False
         self._streamed_request = self._streamed_response = True
 
     @property

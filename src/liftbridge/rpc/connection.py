@@ -530,10 +530,13 @@ class Connection:
         try:
             head = self._decode_head(stream_id, block)
             method = self._methods.get(head.path)
-            if method is not None and method.begin_whole(self, stream_id, head, request):
+            if method is None or not method.streamless or head.refusal is not None:
+                self._open(stream_id, head, last=False)
+            elif method.begin_whole(self, stream_id, head, request):
                 self.flow.give_back(PREFIX_SIZE + len(request))
                 return True
-            self._open(stream_id, head, last=False)
+            else:
+                self._start(method, self.add_stream(stream_id, head, ended=False))
         except StreamFailure as failure:
             self._fail_stream(failure)
         return False
@@ -549,12 +552,12 @@ class Connection:
             self._timeouts.idle_since = self._timeouts.last_received
         return True
 
-    def add_stream(self, stream_id: int, head: headers.RequestHead) -> Stream:
+    def add_stream(self, stream_id: int, head: headers.RequestHead, *, ended: bool) -> Stream:
         """Return a stream for a call that has begun without one."""
         stream = self._streams[stream_id] = Stream(
             self.flow, stream_id, self, head, self._peer_initial_window
         )
-        stream.ended = True
+        stream.ended = ended
         self._timeouts.idle_since = None
         return stream
 

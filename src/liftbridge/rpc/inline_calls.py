@@ -62,7 +62,7 @@ class InlineCall:
 
     def _own_stream(self) -> Stream:
         if self._stream is None:
-            self._stream = self._connection.add_stream(self._id, self._head)
+            self._stream = self._connection.add_stream(self._id, self._head, ended=True)
             self._stream.pending = self
         return self._stream
 
