@@ -14,13 +14,15 @@ import threading
 class Relay:
     """Passes bytes on between whoever connects to `address` and a server."""
 
-    def __init__(self, server: str) -> None:
-        host, _, port = server.rpartition(":")
-        self._server = (host, int(port))
+    def __init__(self, server: str = "") -> None:
+        self.server = server
+        self.requests = bytearray()
+        """All that clients have sent to the server."""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._lock = threading.Lock()
-        self._refusing = False
+        self._refusing = self._ignoring = False
+        self._silent: set[socket.socket] = set()
         self._pairs: list[tuple[socket.socket, socket.socket, threading.Event]] = []
         self._sockets: list[socket.socket] = [self._listener]
         self._threads: list[threading.Thread] = []
@@ -34,7 +36,14 @@ class Relay:
 
     def admit(self) -> None:
         """Relay new connections again."""
-        self._refusing = False
+        self._refusing = self._ignoring = False
+
+    def forget(self, *, ignore: bool = False) -> None:
+        """Drop all bytes of the connections there are, as a firewall does with idle ones; with `ignore` of
+        those that come, too, until `admit`."""
+        with self._lock:
+            self._ignoring = ignore
+            self._silent.update(end for client, server, _ in self._pairs for end in (client, server))
 
     def cut(self, *, refuse: bool = False) -> None:
         """End the connections there are; with `refuse` those that come, too, until `admit`."""
@@ -59,18 +68,30 @@ class Relay:
                 if self._refusing:
                     client.close()
                     continue
-                server = socket.create_connection(self._server)
+                if self._ignoring:
+                    self._sockets.append(client)
+                    continue
+                host, _, port = self.server.rpartition(":")
+                try:
+                    server = socket.create_connection((host, int(port)))
+                except ConnectionRefusedError:
+                    client.close()
+                    continue
                 pair = client, server, threading.Event()
                 with self._lock:
                     self._sockets += [client, server]
                     self._pairs.append(pair)
-                self._start(self._pass_on, client, server, threading.Event())
-                self._start(self._pass_on, server, client, pair[2])
+                self._start(self._pass_on, client, server, threading.Event(), self.requests)
+                self._start(self._pass_on, server, client, pair[2], None)
 
-    def _pass_on(self, source: socket.socket, target: socket.socket, losing: threading.Event) -> None:
+    def _pass_on(
+        self, source: socket.socket, target: socket.socket, losing: threading.Event, seen: bytearray | None
+    ) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
-                if not losing.is_set():
+                if not losing.is_set() and source not in self._silent:
+                    if seen is not None:
+                        seen += data
                     target.sendall(data)
         for end in (source, target):
             with contextlib.suppress(OSError):

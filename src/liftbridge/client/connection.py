@@ -101,6 +101,7 @@ class Call:
         "_room",
         "_window_owed",
         "id",
+        "is_idle",
         "method",
         "on_messages",
         "send_window",
@@ -124,6 +125,8 @@ class Call:
         self._window_owed = 0
         self.on_messages: Callable[[list[bytes]], bool] | None = None
         """Takes a few messages as soon as they are read, while `receive` waits; False to leave them to it."""
+        self.is_idle: Callable[[], bool] | None = None
+        """Says that the call expects nothing now, so that a silent server needs no PING."""
         self._arrived: anyio.Event | None = None
         self._needed = 0  # bytes that `receive` waits for, 0 while it does not
         self._room: anyio.Event | None = None
@@ -349,7 +352,7 @@ class Connection:
         self.lost: str | None = None
         """Why the connection is over, None while it is not."""
         self.draining = False
-        """The server takes no new calls on it."""
+        """It takes no new calls."""
         self.waiting: set[Call] = set()
         """Calls that wait for room to send."""
         self._tls_failed = False
@@ -438,6 +441,13 @@ class Connection:
         self._slot.wake()
         self._scope.cancel()
 
+    def retire(self) -> None:
+        """Take no new calls, and end with the last one that is open."""
+        self.draining = True
+        self._slot.wake()
+        if not self._calls:
+            self.close("the client has replaced it")
+
     async def _read(self) -> None:
         reason = "the server has closed it"
         try:
@@ -500,7 +510,7 @@ class Connection:
                 # `due` may become earlier.
                 await anyio.sleep_until(min(due, now + options.keepalive_interval))
                 continue
-            if not self._calls:
+            if all(call.is_idle is not None and call.is_idle() for call in self._calls.values()):
                 self._last_wanted = anyio.current_time()
                 continue
             asked = anyio.current_time()

@@ -21,6 +21,7 @@ from collections.abc import Callable
 
 import anyio
 
+from liftbridge.client.connection import Connection
 from liftbridge.client.errors import RpcError
 from liftbridge.client.publish_future import PublishFuture
 
@@ -114,20 +115,23 @@ class PartitionQueue:
     """The messages of a publisher to one partition. They are sent in the order of their numbers.
 
     When the server refuses one that is to be sent again, the queue stops. It continues when the last message
-    that was sent has an answer, so that no later answer belongs to an earlier attempt.
+    that was sent has an answer, so that no later answer belongs to an earlier attempt. It stops in the
+    same way before it changes servers, so that no message overtakes another one.
 
     Attributes:
-        stopped: whether a message is to be sent again.
+        leader: the connection that its messages take; None for that to any server.
+        stopped: whether a message is to be sent again, or the queue changes servers.
         held: messages that wait while the queue is stopped.
     """
 
-    __slots__ = ("_acked", "_early", "_last", "_producer", "held", "stopped")
+    __slots__ = ("_acked", "_early", "_last", "_producer", "held", "leader", "stopped")
 
     def __init__(self) -> None:
         self._producer = Producer()
         self._acked = 0  # all messages with a lower number are settled
         self._early: set[int] = set()  # settled as well
         self._last: PublishFuture | None = None
+        self.leader: Connection | None = None
         self.stopped = False
         self.held: deque[PublishFuture] = deque()
 
@@ -157,6 +161,11 @@ class PartitionQueue:
     def answered(self) -> bool:
         """Whether the last message has an answer, so that the queue may continue."""
         return self._last is None or self._last.done or self._last.refused
+
+    @property
+    def settled(self) -> bool:
+        """Whether no message that was sent waits for its ack."""
+        return self._acked == self._producer.next
 
     def restart(self, unsettled: list[PublishFuture]) -> list[PublishFuture]:
         """Return what to send, in order: the messages without an ack, then the held ones."""

@@ -40,6 +40,10 @@ class Pool:
         self._locks: dict[str, anyio.Lock] = {}
         self._closed = False
 
+    def has(self, address: str) -> bool:
+        """Whether `get` returns at once."""
+        return self._with_room(address, lasting=False) is not None
+
     async def get(self, address: str, *, lasting: bool = False) -> Connection:
         """Return a connection that takes calls; `lasting` ones, such as subscriptions, leave room for others.
 
@@ -67,14 +71,19 @@ class Pool:
         connection = await open_connection(address, self.tls, self._options, self.credentials)
         # From here on the client's tasks own it, so that giving up the wait leaks nothing.
         self.tasks.start_soon(connection.run)
-        with anyio.move_on_after(self._options.connect_timeout):
-            await connection.ready()
-            others = self._connections.get(address, ())
-            self._connections[address] = [*(each for each in others if each.lost is None), connection]
-            return connection
-        connection.close("it sends no HTTP/2 settings")
-        await connection.ready()
-        raise AssertionError("a connection that was closed is not ready")
+        ready = False
+        try:
+            with anyio.move_on_after(self._options.connect_timeout):
+                await connection.ready()
+                ready = True
+        finally:
+            if not ready:  # also if the caller has given up: nobody would use it
+                connection.close("it sends no HTTP/2 settings")
+        if not ready:
+            await connection.ready()  # raises why
+        others = self._connections.get(address, ())
+        self._connections[address] = [*(each for each in others if each.lost is None), connection]
+        return connection
 
     def close(self) -> None:
         """End every connection, and with them every call."""

@@ -5,6 +5,9 @@ once. Servers of earlier versions do not know numbers. Then the client does not 
 `UnknownOutcomeError`. If the caller prefers a duplicate to a loss (`at_least_once`), it sends the message
 again. A message that has certainly not reached a server is always sent again.
 
+The first attempt of a numbered message goes to the leader if there is a connection to it (`leaders.py`). All
+others go to any server.
+
 Tests: tests/client/test_client_calls.py, tests/client/test_client_lost_answers.py.
 """
 
@@ -81,6 +84,7 @@ async def publish_one(
     at_least_once: bool,
     fields: Callable[[float], bytes] | None = None,
     sent: bool = False,
+    stream: str | None = None,
 ) -> Ack | None:
     """Publish a message and wait for its ack.
 
@@ -95,19 +99,25 @@ async def publish_one(
         fields: returns what to add to the request at a time, so that it can be sent again without that
             risk. None if the servers do not know numbers.
         sent: whether it was sent before, and may be stored.
+        stream: that of the request, to find its leader.
 
     Raises:
         RpcError: as told by `Client.publish`.
     """
     pauses = Pauses(retry_timeout, pause)
     numbered = request
+    leader = None
+    if stream is not None and policy is AckPolicy.NONE:
+        router.leaders.avoid(stream)
+    elif stream is not None and fields is not None:
+        leader = router.leaders.connection(stream, partition)
     while True:
         reached = False
         if fields is not None:
             numbered = request + fields(anyio.current_time())
         try:
             with anyio.fail_after(pauses.left):
-                connection = await router.any_connection()
+                connection = leader or await router.any_connection()
                 reached = True
                 attempt_timeout = min(timeout, pauses.left)
                 margin = min(_MARGIN, attempt_timeout / 10)
@@ -124,8 +134,11 @@ async def publish_one(
         again = _may_be_sent_again(
             failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None
         )
-        if failure.code is StatusCode.UNAVAILABLE:
+        if leader is not None and again:
+            router.leader_failed(leader)
+        elif failure.code is StatusCode.UNAVAILABLE:
             router.prefer_another()
+        leader = None
         if not again or not await pauses.wait():
             raise _publish_error(failure, sent=sent) from failure
 

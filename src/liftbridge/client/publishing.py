@@ -7,6 +7,9 @@ a request that is longer than its limit, and the messages in flight lose their a
 longer than every one that was acked before is published by a call of its own, while no other one is in
 flight.
 
+One call goes to any server. Numbered messages take a call to the leader of their partition instead, as long
+as that works (`leader_calls.py`).
+
 Invariants:
 - Messages are sent in the order of `send`. After a fault, those without an ack are sent first, in the same
   order. With numbers (`numbering.py`), the messages of a partition are also stored once and in this order.
@@ -30,7 +33,7 @@ import anyio
 import anyio.lowlevel
 
 from liftbridge.client.background import protected
-from liftbridge.client.connection import Call
+from liftbridge.client.connection import Call, Connection
 from liftbridge.client.errors import (
     AckTimeoutError,
     ClientClosedError,
@@ -46,6 +49,7 @@ from liftbridge.client.errors import (
     TlsError,
     UnknownOutcomeError,
 )
+from liftbridge.client.leader_calls import LeaderCalls
 from liftbridge.client.numbering import FIELDS_SIZE, PartitionQueue, is_forgotten, lacks_earlier
 from liftbridge.client.options import Options
 from liftbridge.client.partitioners import Partitioner
@@ -131,7 +135,7 @@ class Publisher:
         self._refusal = Wakeup()
         self._trusted = _TRUSTED_BYTES
         self._largest_acked = 0
-        self._answered = -math.inf  # when the server has answered last
+        self._answered = -math.inf  # when the call to any server has brought an answer last
         self._failed: list[PublishFuture] = []
         self._progress = False  # whether the call at hand has brought an answer
         self._stored = False  # whether it has brought an ack
@@ -140,6 +144,8 @@ class Publisher:
         self._numbered = numbered
         self._queues: dict[int, PartitionQueue] = {}  # with numbers: by partition
         self._held = 0  # messages in the queues
+        self._moving: set[int] = set()  # partitions whose queues have stopped to change servers
+        self._leaders = LeaderCalls(self._queues, self._receive, self._leave)
         self._closed = False
         self._open = False  # a call is open
         self._ending = False  # it is to be ended in order
@@ -209,7 +215,7 @@ class Publisher:
             LiftbridgeError: the first error of a message whose future nobody has awaited.
         """
         while True:
-            while self._in_flight or self._unsent:
+            while self.outstanding:
                 await self._settled.wait()
             if self._policy is not AckPolicy.NONE or not self._open:
                 break
@@ -307,7 +313,7 @@ class Publisher:
         outage: Pauses | None = None
         while True:
             try:
-                while not self._unsent and not self._in_flight:
+                while not self.outstanding:
                     await self._wait_for_work()
                 await self._serve_call()
             except TlsError as error:
@@ -353,6 +359,7 @@ class Publisher:
         self._open = True
         with call:
             async with anyio.create_task_group() as tasks:
+                self._leaders.begin(tasks)
                 for work in (self._send, self._receive, self._watch, self._repeat):
                     tasks.start_soon(protected(self._until_lost), work, call, lost, tasks.cancel_scope)
         raise lost[0]
@@ -369,7 +376,6 @@ class Publisher:
     async def _send(self, call: Call) -> None:
         unsent = self._unsent
         silent = self._policy is AckPolicy.NONE
-        remembering = silent and self._router.renews_token
         while True:
             if self._renewing and not silent:
                 await anyio.sleep_forever()  # the call ends when all messages are answered
@@ -383,39 +389,92 @@ class Publisher:
             if unsent[0].bytes > taken:
                 await self._send_alone()
                 continue
-            while self._numbered and len(self._in_flight) >= _MOST_NUMBERED:
-                await self._settled.wait()
-            now = anyio.current_time()
-            frames: list[bytes] = []
-            size = 0
-            while unsent and size < _BATCH_BYTES and unsent[0].bytes <= taken:
-                future = unsent.popleft()
-                if self._numbered:
-                    queue = self._queue_of(future)
-                    if queue.stopped:
-                        queue.held.append(future)
-                        self._held += 1
-                        continue
-                    frames.append(future.frame)
-                    frames.append(queue.fields(future, now))
-                else:
-                    frames.append(future.frame)
-                size += future.bytes
-                if silent:
-                    if remembering:
-                        self._unacked.remember(future)
-                    self._bytes -= future.bytes
-                    future.settle(None)
-                else:
-                    future.deadline = now + self._ack_timeout
-                    if future.give_up == math.inf:
-                        future.give_up = now + self._retry_timeout
-                    self._in_flight[future.correlation_id] = future
-            if silent:
-                self._settled.wake()
-            if frames:
-                await call.send(b"".join(frames))
+            if self._numbered:
+                await self._send_numbered(call, taken)
+            else:
+                await call.send(self._take_frames(taken))
             await anyio.lowlevel.checkpoint()
+
+    def _take_frames(self, largest: int) -> bytes:
+        """Return the next messages without numbers, which count as sent."""
+        unsent = self._unsent
+        silent = self._policy is AckPolicy.NONE
+        remembering = silent and self._router.renews_token
+        now = anyio.current_time()
+        frames: list[bytes] = []
+        size = 0
+        while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
+            future = unsent.popleft()
+            frames.append(future.frame)
+            size += future.bytes
+            if silent:
+                if remembering:
+                    self._unacked.remember(future)
+                self._bytes -= future.bytes
+                future.settle(None)
+            else:
+                future.deadline = now + self._ack_timeout
+                if future.give_up == math.inf:
+                    future.give_up = now + self._retry_timeout
+                self._in_flight[future.correlation_id] = future
+        if silent:
+            self._router.leaders.avoid(self._stream)
+            self._settled.wake()
+        return b"".join(frames)
+
+    async def _send_numbered(self, call: Call, largest: int) -> None:
+        """Send the next messages, each to the leader of its partition or on `call`."""
+        while len(self._in_flight) >= _MOST_NUMBERED:
+            await self._settled.wait()
+        unsent = self._unsent
+        now = anyio.current_time()
+        batches: dict[Connection | None, list[bytes]] = {}
+        ways: dict[int, tuple[PartitionQueue, list[bytes]]] = {}
+        size = 0
+        while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
+            future = unsent.popleft()
+            way = ways.get(future.partition)
+            if way is None:
+                queue = self._steer(future)
+                way = ways[future.partition] = queue, batches.setdefault(queue.leader, [])
+            queue, frames = way
+            if queue.stopped:
+                queue.held.append(future)
+                self._held += 1
+                continue
+            frames.append(future.frame)
+            frames.append(queue.fields(future, now))
+            size += future.bytes
+            future.deadline = now + self._ack_timeout
+            if future.give_up == math.inf:
+                future.give_up = now + self._retry_timeout
+            self._in_flight[future.correlation_id] = future
+        for leader, frames in batches.items():
+            if frames:
+                data = b"".join(frames)
+                await (call.send(data) if leader is None else self._leaders.send(leader, data))
+
+    def _steer(self, future: PublishFuture) -> PartitionQueue:
+        """Return the queue of a message. It changes to the best server, or stops until it can."""
+        queue = self._queue_of(future)
+        leader = self._router.leaders.connection(self._stream, future.partition)
+        if leader is not queue.leader and not queue.stopped:
+            if queue.answered:
+                queue.leader = leader
+            else:
+                queue.stopped = True
+                self._moving.add(future.partition)
+                self._refusal.wake()  # `_repeat` continues it if its messages get no acks
+        return queue
+
+    def _leave(self, leader: Connection) -> None:
+        """The call to a leader is over. What has no ack from it goes through any server."""
+        partitions = [partition for partition, queue in self._queues.items() if queue.leader is leader]
+        if not all(self._queues[partition].settled for partition in partitions):
+            self._router.leader_failed(leader)
+        for partition in partitions:
+            self._queues[partition].leader = None
+        self._restart(partitions)
 
     def _queue_of(self, future: PublishFuture) -> PartitionQueue:
         queue = self._queues.get(future.partition)
@@ -425,7 +484,7 @@ class Publisher:
 
     async def _send_alone(self) -> None:
         """Publish the next message, which may be too long for the server, by a call of its own."""
-        while self._in_flight:
+        while self._in_flight or self._held:
             await self._settled.wait()
         if not self._unsent:  # the publisher was closed
             return
@@ -433,7 +492,12 @@ class Publisher:
         future.give_up = min(future.give_up, anyio.current_time() + self._retry_timeout)
         self._in_flight[future.correlation_id] = future
         left = max(future.give_up - anyio.current_time(), 0.001)
-        fields = partial(self._queue_of(future).fields, future) if self._numbered else None
+        future.deadline = math.inf
+        fields = None
+        if self._numbered:
+            queue = self._queue_of(future)
+            queue.leader = None  # the end of a call to a leader does not concern this message
+            fields = partial(queue.fields, future)
         try:
             ack = await publish_one(
                 self._router,
@@ -446,6 +510,7 @@ class Publisher:
                 at_least_once=self._at_least_once,
                 fields=fields,
                 sent=future.number >= 0,
+                stream=self._stream,
             )
         except RpcError as error:
             self._settle(future, None, error)
@@ -466,7 +531,7 @@ class Publisher:
                         self._on_unacked_refusal(response.correlationId, response.asyncError)
                     continue
                 if response.HasField("asyncError"):
-                    self._on_refusal(future, response.asyncError)
+                    self._on_refusal(call, future, response.asyncError)
                 else:
                     self._stored = True
                     if self._numbered:
@@ -476,9 +541,12 @@ class Publisher:
                     if future.bytes > self._largest_acked:
                         self._largest_acked = future.bytes
                     future.settle(ack_of(ack, future.partition))
+            if self._moving:
+                self._restart([each for each in self._moving if self._queues[each].settled])
             self._settled.wake()
             self._progress = True
-            self._answered = anyio.current_time()
+            if call not in self._leaders:
+                self._answered = anyio.current_time()
             self._end_for_renewal(call)
             await anyio.lowlevel.checkpoint()
         if self._renewing:
@@ -497,11 +565,14 @@ class Publisher:
             self._bytes += again.bytes
             self._work.set()
 
-    def _on_refusal(self, future: PublishFuture, error: api_pb2.PublishAsyncError) -> None:
+    def _on_refusal(self, call: Call, future: PublishFuture, error: api_pb2.PublishAsyncError) -> None:
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
         refusal = kind(status, error.message)
         if self._stored and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
             # Servers look at the token of the call again for each message, and it may have expired.
+            if call in self._leaders:
+                self._router.note_refusal(call.token)
+                raise refusal  # ends this call, and its messages go through any server
             self._renewing = True
             future.deadline = math.inf
             self._refused.append(future)
@@ -513,6 +584,9 @@ class Publisher:
             or lacks_nats(refusal)
             or (is_unknown(refusal) and not is_forgotten(refusal))
         ):
+            leader = self._queues[future.partition].leader
+            if leader is not None and not lacks_earlier(refusal):
+                self._router.leader_failed(leader)
             if anyio.current_time() < future.give_up:
                 self._send_again(future)
                 return
@@ -550,7 +624,7 @@ class Publisher:
             await anyio.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
             if self._numbered:
-                self._restart_queues()
+                self._restart([key for key, each in self._queues.items() if each.stopped and each.answered])
             else:
                 # An ack may have come all the same.
                 again = [each for each in self._refused if self._in_flight.pop(each.correlation_id, None)]
@@ -565,14 +639,21 @@ class Publisher:
             return any(queue.stopped for queue in self._queues.values())
         return bool(self._refused)
 
-    def _restart_queues(self) -> None:
-        for partition, queue in self._queues.items():
-            if queue.stopped and queue.answered:
-                unsettled = [each for each in self._in_flight.values() if each.partition == partition]
-                for each in unsettled:
-                    del self._in_flight[each.correlation_id]
-                self._held -= len(queue.held)
-                self._unsent.extendleft(reversed(queue.restart(unsettled)))
+    def _restart(self, partitions: list[int]) -> None:
+        """Let queues continue, with their messages that have no ack."""
+        if not partitions:
+            return
+        unsettled: dict[int, list[PublishFuture]] = {partition: [] for partition in partitions}
+        if not all(self._queues[partition].settled for partition in partitions):
+            for future in [each for each in self._in_flight.values() if each.partition in unsettled]:
+                unsettled[future.partition].append(self._in_flight.pop(future.correlation_id))
+        for partition, futures in unsettled.items():
+            queue = self._queues[partition]
+            self._held -= len(queue.held)
+            self._unsent.extendleft(reversed(queue.restart(futures)))
+        self._moving.difference_update(partitions)
+        self._work.set()
+        self._settled.wake()  # `_send_alone` may wait until nothing is in flight
 
     async def _watch(self, call: Call) -> None:
         """Give up messages whose ack does not come, or send them again."""
@@ -583,14 +664,21 @@ class Publisher:
                 await anyio.sleep(min(due - now, self._ack_timeout / 4))
                 continue
             text = f"no ack came in {self._ack_timeout:g} s"
+            late: set[Connection] = set()
             for future in [future for future in self._in_flight.values() if future.deadline <= now]:
-                if (self._at_least_once or self._numbered) and now < future.give_up:
+                leader = self._queues[future.partition].leader if self._numbered else None
+                if leader is not None:
+                    late.add(leader)
+                if not (self._at_least_once or self._numbered) or now >= future.give_up:
+                    error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
+                    self._settle(future, None, error)
+                elif leader is None:
                     if now > self._answered + self._ack_timeout:
                         raise RpcError(StatusCode.UNAVAILABLE, text, may_have_run=True)
                     self._send_again(future)
-                else:
-                    error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
-                    self._settle(future, None, error)
+            for leader in late:
+                self._router.leader_failed(leader)
+                self._leaders.end(leader)
             self._settled.wake()
             self._end_for_renewal(call)
 
@@ -619,12 +707,7 @@ class Publisher:
     def _take_back(self) -> None:
         """What has no answer is sent again, before all else."""
         if self._numbered:
-            unsettled: dict[int, list[PublishFuture]] = {}
-            for future in self._in_flight.values():
-                unsettled.setdefault(future.partition, []).append(future)
-            for partition, queue in self._queues.items():
-                self._unsent.extendleft(reversed(queue.restart(unsettled.get(partition, []))))
-            self._held = 0
+            self._restart(list(self._queues))
         else:
             self._unsent.extendleft(reversed(self._in_flight.values()))
         self._in_flight = {}
@@ -664,6 +747,7 @@ class Publisher:
         for queue in self._queues.values():
             self._unsent.extend(queue.restart([]))
         self._held = 0
+        self._moving.clear()
         for future in self._unsent:
             # What came back from a lost call may have been stored.
             maybe = (self._at_least_once or self._numbered) and future.give_up != math.inf

@@ -19,7 +19,7 @@ from typing import TypeVar
 
 import anyio
 
-from liftbridge.client.background import Background
+from liftbridge.client.background import Background, protected
 from liftbridge.client.connection import NO_METADATA, Connection, split_address
 from liftbridge.client.credentials import Credentials
 from liftbridge.client.errors import (
@@ -32,6 +32,7 @@ from liftbridge.client.errors import (
     UnavailableError,
     UnreachableServerError,
 )
+from liftbridge.client.leaders import Leaders
 from liftbridge.client.options import Options
 from liftbridge.client.pool import Pool
 from liftbridge.client.values import Metadata, PartitionInfo, StreamInfo, metadata_of, names_of
@@ -43,6 +44,7 @@ CURSORS = "__cursors"
 _T = TypeVar("_T")
 _LONGEST_PAUSE = 1.0
 _LONGEST_DOUBT = 1.0
+_HEAD_START = 0.25  # seconds for an address from the metadata, before those of the program are tried as well
 
 
 class Pauses:
@@ -89,6 +91,8 @@ class Router:
         self._next = 0
         self._takes_numbers = False
         self._asked = -math.inf  # when the servers were asked last whether they do
+        self.leaders = Leaders(pool, options, self.call)
+        """The shortcuts for publishes."""
 
     @property
     def tasks(self) -> Background:
@@ -123,7 +127,7 @@ class Router:
         """
 
         async def attempt(left: float) -> bytes:
-            connection = await self._pool.get(self._any())
+            connection = await self.any_connection()
             return await connection.unary(method, request, left)
 
         return await self._repeat(attempt, timeout, (StatusCode.UNAVAILABLE,))
@@ -135,6 +139,12 @@ class Router:
     def prefer_another(self) -> None:
         """The server that general calls go to does not answer: try the next one."""
         self._next += 1
+
+    def leader_failed(self, connection: Connection) -> None:
+        """A connection from `leaders` has brought no ack: try another server."""
+        self.leaders.failed(connection.address)
+        if connection.address == self._any():
+            self.prefer_another()
 
     async def find_first(self) -> None:
         """Let general calls begin with the first server that can be reached now.
@@ -156,7 +166,38 @@ class Router:
 
         Raises UnavailableError; call `prefer_another` before the next attempt.
         """
-        return await self._pool.get(self._any())
+        address = self._any()
+        if address not in self._bootstrap and not self._pool.has(address):
+            return await self._first_connection(address)
+        return await self._pool.get(address)
+
+    async def _first_connection(self, advertised: str) -> Connection:
+        """Connect to an address from the metadata, or to one of the program if that is faster.
+
+        A client behind a proxy may get no answer at all from the advertised addresses. It must not wait for
+        each of them when the proxy has cut a connection.
+        """
+        outcomes: list[Connection | LiftbridgeError] = []
+
+        async def attempt(address: str, delay: float) -> None:
+            await anyio.sleep(delay)
+            try:
+                outcomes.append(await self._pool.get(address))
+            except LiftbridgeError as error:
+                if address != advertised:
+                    return
+                outcomes.append(error)
+            tasks.cancel_scope.cancel()
+
+        async with anyio.create_task_group() as tasks:
+            for place, address in enumerate([advertised, *self._bootstrap]):
+                tasks.start_soon(protected(attempt), address, place * _HEAD_START)
+        first = outcomes[0]
+        if isinstance(first, LiftbridgeError):
+            raise first
+        if first.address in self._addresses:
+            self._next = self._addresses.index(first.address)
+        return first
 
     async def _repeat(
         self, attempt: Callable[[float], Awaitable[_T]], timeout: float, codes: Sequence[StatusCode]
@@ -222,6 +263,7 @@ class Router:
                 **streams,
             }
         self._known = Metadata(found.brokers, streams)
+        self.leaders.alone = len(found.brokers) == 1
         if len(found.brokers) == 1:
             # It is the one that answered, so the address that worked is kept, whatever it advertises.
             return
@@ -234,6 +276,7 @@ class Router:
     def forget(self, stream: str) -> None:
         """What is known of a stream has proved wrong, or has changed."""
         self._asked = -math.inf  # the first stream of a cluster may have changed what servers take
+        self.leaders.forget(stream)
         self._known = Metadata(
             self._known.brokers, {name: info for name, info in self._known.streams.items() if name != stream}
         )
@@ -343,7 +386,9 @@ async def open_router(
     """
     async with Background() as tasks:
         pool = Pool(tasks, tls, options, credentials)
+        router = Router(addresses, pool, options)
         try:
-            yield Router(addresses, pool, options)
+            yield router
         finally:
+            router.leaders.close()
             pool.close()
