@@ -91,6 +91,10 @@ def test_nothing_is_answered_unless_the_stream_has_that_setting(tmp_path):
     [
         (b"Nats-Expected-Stream: bar", error(400, 10060, "expected stream does not match")),
         (b"Nats-Expected-Last-Sequence: 1", error(400, 10071, "wrong last sequence: 2")),
+        (
+            b"Nats-Expected-Last-Sequence: 1\r\nNats-Expected-Last-Sequence: 2",
+            error(400, 10071, "wrong last sequence: 2"),
+        ),
         (b"Nats-Expected-Last-Sequence: x", error(400, 10071, "wrong last sequence: 2")),
         (b"Nats-Expected-Last-Sequence: 18446744073709551618", error(400, 10071, "wrong last sequence: 2")),
         (b"Nats-Expected-Last-Msg-Id: 1", error(400, 10070, "wrong last msg ID: 2")),

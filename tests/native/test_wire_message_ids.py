@@ -56,6 +56,14 @@ def test_repeated_message_is_stored_once_and_acked_with_its_first_offset(receive
     assert receiver.sink.counts.duplicates == 1
 
 
+def test_first_of_two_ids_counts(receiver):
+    receiver.receive(hmsg(b"a", b"Nats-Msg-Id: x", b"Other: 1", b"Nats-Msg-Id: y", b"Other: 2"))
+    receiver.receive(hmsg(b"again", b"Nats-Msg-Id: x", b"Nats-Msg-Id: z") + hmsg(b"b", b"Nats-Msg-Id: y"))
+    assert values(receiver) == [b"a", b"b"]
+    headers = receiver.messages()[0].headers
+    assert (headers["Nats-Msg-Id"], headers["Other"]) == (b"x", b"1, 2")
+
+
 def test_ids_of_nats_messages_and_envelopes_are_the_same(receiver):
     receiver.receive(hmsg(b"a", b"Nats-Msg-Id: x") * 2)
     assert publish(receiver, b"again", b"x").duplicate

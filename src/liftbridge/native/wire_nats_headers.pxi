@@ -2,6 +2,8 @@
 #
 # NATS allows several values for one name. A stored message has one, so they are joined with ", " as in HTTP. The server
 # sets `subject` and `reply` itself. Headers in an envelope replace NATS headers with the same name.
+#
+# Of `Nats-Msg-Id` only the first value is stored. It is the id for JetStream, and replicas learn ids from the log.
 
 cdef enum:
     # All names are compared with each other. A message with more headers is stored without them, and counted.
@@ -96,6 +98,10 @@ cdef int add_split_headers(NatsHeader* found, int count, Bytes* headers) noexcep
             or (before and has_header(headers, before, header.name, header.name_length))
         ):
             continue
+        if header_is(header.name, header.name_length, b"Nats-Msg-Id", 11):
+            for j in range(i + 1, count):
+                if found[j].name != NULL and same_name(found[j].name, found[j].name_length, header.name, 11):
+                    found[j].name = NULL
         value_length = header.value_length
         for j in range(i + 1, count):
             if found[j].name != NULL and same_name(
