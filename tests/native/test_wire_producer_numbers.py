@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import random
+import time
 import uuid
 
 import pytest
@@ -10,6 +12,8 @@ from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 
 from liftbridge._log import KnownMessages
 from liftbridge.log import Log, LogOptions
+from liftbridge.log.clock import ClockHistory, machine_clock
+from liftbridge.log.files import index_path
 from liftbridge.proto import api_pb2
 
 SECOND = 10**9
@@ -125,11 +129,90 @@ def test_stream_on_the_same_subject_stores_what_it_has_not_seen(receiver):
 def test_old_message_of_an_unknown_producer_may_have_been_stored(receiver):
     """An idle producer is forgotten. Its messages of that time could be stored twice."""
     assert publish(receiver, 1, 0) == 0
-    assert publish(receiver, 2, 0, now=NOW + HOUR + 1) == 1
+    for minute in range(1, 61):
+        publish(receiver, 2, minute, now=NOW + minute * 60 * SECOND)
+    assert publish(receiver, 1, 0, now=NOW + HOUR) == 0
+    assert publish(receiver, 2, 61, now=NOW + HOUR + 1) == 61
     now = NOW + HOUR + 2 * SECOND
     assert publish(receiver, 1, 0, now=now, age=3600 * 1000 + 3000) == IN_DOUBT
     assert publish(receiver, 1, 1, now=now, age=1000, unacked=1) == MISSING
-    assert publish(receiver, 1, 0, now=now, age=1000) == 2
+    assert publish(receiver, 1, 0, now=now, age=1000) == 62
+
+
+def test_clock_that_is_set_forward_expires_no_producer(receiver):
+    assert publish(receiver, 1, 0) == 0
+    assert publish(receiver, 2, 0, now=NOW + 2 * HOUR) == 1
+    assert publish(receiver, 1, 0, now=NOW + 2 * HOUR, age=31_000) == 0
+
+
+class Restarts:
+    """A log and its leader, at times around the present."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.now = time.time_ns()
+        self._of_log = {"stream_id": uuid.uuid4(), "partition": 0, "options": LogOptions()}
+        self._names = (directory / f"unused{number}" for number in itertools.count())
+        self.start()
+
+    def start(self):
+        self.log = Log.open(self.directory / "log", **self._of_log)
+        self.receiver = Receiver(next(self._names), known=self.log.known, next_offset=self.log.next_offset)
+        self.receiver.log = self.log
+
+    def restart(self):
+        self.log.close()
+        self.start()
+
+    def publish(self, producer, number, seconds=0, **fields):
+        return publish(self.receiver, producer, number, now=self.now + seconds * SECOND, **fields)
+
+
+@pytest.fixture
+def leader(tmp_path):
+    running = Restarts(tmp_path)
+    yield running
+    running.log.close()
+
+
+def test_new_producers_are_taken_after_the_clock_was_set_back(leader):
+    assert leader.publish(1, 0) == 0
+    leader.restart()
+    assert leader.publish(2, 0, -3600) == 1
+    assert leader.publish(3, 0, -3500, age=31_000) == 2  # its first copy never came
+
+
+def test_start_knows_the_last_producers_after_the_clock_was_set_back(leader):
+    assert [leader.publish(1, 0, 3600), leader.publish(2, 0)] == [0, 1]
+    leader.restart()
+    assert [leader.publish(producer, 0, 1, age=31_000) for producer in (1, 2, 3)] == [0, 1, 2]
+
+
+def test_start_knows_the_last_producers_after_the_clock_was_set_forward(leader, monkeypatch):
+    assert [leader.publish(1, 0, -7200), leader.publish(2, 0)] == [0, 1]
+    history = ClockHistory().after_jump(leader.now - 7199 * SECOND, 7198 * SECOND)
+    monkeypatch.setattr(machine_clock, "history", history)
+    leader.restart()
+    assert leader.publish(1, 0, 1, age=33_000) == 0
+
+
+@pytest.mark.parametrize("found", ["by the scan", "behind an index file"])
+@pytest.mark.parametrize("damaged", [1, 2])
+def test_start_forgets_the_producers_of_a_damaged_end(leader, found, damaged):
+    for offset, (producer, number) in enumerate([(1, 0), (1, 1), (2, 0), (3, 0), (3, 1)]):
+        assert leader.publish(producer, number, -5, value=b"<value %d>" % offset) == offset
+    leader.log.close()
+    (path,) = leader.log.directory.glob("*.log")
+    path.write_bytes(path.read_bytes().replace(b"<value %d>" % damaged, b"<damaged>"))
+    if found == "by the scan":
+        index_path(path).unlink()
+    for _ in range(2):
+        leader.start()
+        assert leader.publish(1, 1, 1, age=36_000) == IN_DOUBT
+        assert leader.publish(2, 0, 1, age=36_000) == IN_DOUBT
+        leader.log.close()
+    leader.start()
+    assert leader.publish(1, 2, 1) == 5
 
 
 def test_offsets_of_acked_messages_are_forgotten(receiver):

@@ -40,6 +40,7 @@ cdef extern from "native/producers.h" nogil:
     )
     void producers_pass(known_producers* table, uint64_t producer, uint64_t number, uint64_t unacked, int64_t now)
     void producers_truncate(known_producers* table, int64_t offset)
+    void producers_complete_since(known_producers* table, int64_t since)
     void producers_clear(known_producers* table)
 
 cdef extern from "native/known_messages.h" nogil:
@@ -99,12 +100,13 @@ cdef class KnownMessages:
 
     @property
     def complete_since(self) -> int:
-        """Since when (ns) the producers of all messages are known."""
+        """Since when (ns) the producers of all messages are known. Setting it forgets those that have no later
+        message."""
         return (<known_producers*> self.producers).complete_since
 
     @complete_since.setter
     def complete_since(self, int64_t since):
-        (<known_producers*> self.producers).complete_since = since
+        producers_complete_since(<known_producers*> self.producers, since)
 
     def truncate(self, int64_t offset):
         """Forget the messages from an offset on, which are removed from the log."""

@@ -13,6 +13,8 @@
  * - Producers are in the order of their last messages. When the table is full, the oldest one is forgotten.
  * - If a message was stored at `complete_since` or later, its producer is in the table. So an unknown producer is new,
  *   unless its message may be older.
+ * - Producers age by the table's own time, which follows the clock in small steps only. So a clock that is set forward,
+ *   or a leader with a fast one, does not expire a producer that still waits for its ack.
  */
 #ifndef LIFTBRIDGE_PRODUCERS_H
 #define LIFTBRIDGE_PRODUCERS_H
@@ -24,6 +26,7 @@
 
 #define PRODUCERS_MAX (1u << 17)               /* 15 MiB */
 #define PRODUCER_KEPT (3600 * 1000000000ll)    /* ns after the last message */
+#define LONGEST_STEP (60 * 1000000000ll)       /* ns that count between two messages */
 #define PRODUCER_RUNS (1u << 16)               /* as many messages as a publish call may have without acks */
 #define FIRST_PRODUCERS 16u                    /* buckets */
 
@@ -43,6 +46,7 @@ typedef struct {
 typedef struct producer {
     uint64_t id, next;
     int64_t timestamp; /* of its last message */
+    int64_t used;      /* the same in the table's own time */
     struct producer *chain, *older, *newer;
     number_run *runs; /* `count` of them from `first` on */
     uint32_t first, count, capacity;
@@ -55,6 +59,7 @@ typedef struct {
     uint32_t slots, count;
     int64_t complete_since; /* ns since the epoch */
     int64_t end;            /* behind the last message */
+    int64_t clock, time;    /* at the last message: its timestamp, and the table's own time */
 } known_producers;
 
 static inline producer **producer_bucket(const known_producers *table, uint64_t id)
@@ -109,6 +114,17 @@ static void producer_forget(known_producers *table, producer *p)
     if (table->complete_since <= p->timestamp)
         table->complete_since = p->timestamp + 1;
     producer_free(table, p);
+}
+
+/* Forgets the producers without a message since a time. Later messages of them may be missing from the table. */
+static void producers_complete_since(known_producers *table, int64_t since)
+{
+    for (producer *p = table->oldest, *newer; p != NULL; p = newer) {
+        newer = p->newer;
+        if (p->timestamp < since)
+            producer_free(table, p);
+    }
+    table->complete_since = since;
 }
 
 static void producers_clear(known_producers *table)
@@ -208,9 +224,16 @@ static int64_t producers_find(const known_producers *table, uint64_t id, uint64_
 static producer *producer_touch(known_producers *table, uint64_t id, int64_t now)
 {
     producer *p = producer_find(table, id);
+    if (now > table->clock) {
+        uint64_t step = (uint64_t)now - (uint64_t)table->clock;
+        table->time += step < LONGEST_STEP ? (int64_t)step : LONGEST_STEP;
+    }
+    table->clock = now;
     while (table->count && table->oldest != p &&
-           (now - table->oldest->timestamp > PRODUCER_KEPT || (p == NULL && table->count >= PRODUCERS_MAX)))
+           (table->time - table->oldest->used > PRODUCER_KEPT || (p == NULL && table->count >= PRODUCERS_MAX)))
         producer_forget(table, table->oldest);
+    if (table->complete_since - 1 > now) /* the clock was set back: whatever is forgotten was stored before now */
+        table->complete_since = now + 1;
     if (p == NULL) {
         if ((p = producer_new(table, id)) == NULL)
             return NULL;
@@ -219,6 +242,7 @@ static producer *producer_touch(known_producers *table, uint64_t id, int64_t now
         producer_link(table, p);
     }
     p->timestamp = now;
+    p->used = table->time;
     return p;
 }
 

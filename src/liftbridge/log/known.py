@@ -1,0 +1,53 @@
+"""Reads at a start what a log has to know of its newest messages: their ids, and the numbers of producers.
+
+Invariant: if the log has a message from `KnownMessages.complete_since` or later, its producer is known. A
+damaged part may have any producer's last messages. So all producers before its end count as forgotten, and a
+message that they send again is refused and not stored twice.
+
+Tests: tests/native/test_wire_producer_numbers.py, tests/native/test_wire_message_ids.py.
+"""
+
+from __future__ import annotations
+
+import time
+
+from liftbridge._log import ATTRIBUTE_MESSAGE_IDS, ATTRIBUTE_NUMBERS, LogError
+from liftbridge.log.clock import machine_clock
+from liftbridge.log.state import LogState
+from liftbridge.quantities import INT64_MAX
+
+# A start reads the numbers of producers so far back from the end of the log. A client with an older message
+# gets an error, which says that the message may have been stored.
+_PRODUCERS_READ_NS = 120 * 10**9
+
+
+def learn_known(state: LogState) -> None:
+    """Read the ids of the last window, that of the last message, and the numbers of the last producers.
+
+    Blocks. Ids in damaged parts stay unknown. Reads of those parts report the damage.
+    """
+    segments, known, window = state.segments, state.known, state.options.dedup_window_ns
+    now, newest = time.time_ns(), segments.active.last_timestamp
+    ids_since = min(now - window, newest) if window else INT64_MAX
+    # The newest timestamp is in the future if the clock was set back. The last messages have earlier ones.
+    known.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
+    numbers_since = machine_clock.history.smallest_since(known.complete_since)
+    for sealed in segments.sealed:
+        summary = sealed.summary
+        wanted = summary.last_timestamp >= min(ids_since, numbers_since)
+        complete = not sealed.damaged
+        if wanted and summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS):
+            try:
+                opened = sealed.open()
+                opened.learn_known(known, ids_since, numbers_since)
+                complete = not opened.holes
+            except (LogError, OSError):
+                complete = False
+        if not complete:
+            # Its last messages may be lost, and their timestamps with them.
+            end = max(segments.stored_until(sealed), summary.last_timestamp + 1)
+            known.complete_since = max(known.complete_since, end)
+    try:
+        segments.active.learn_known(known, ids_since, numbers_since)
+    except (LogError, OSError):
+        known.complete_since = max(now, newest + 1)
