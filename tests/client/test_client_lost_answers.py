@@ -139,6 +139,54 @@ def test_messages_of_a_publisher_whose_acks_are_lost_are_stored_once_and_in_orde
     run(backend, scenario)
 
 
+@pytest.mark.parametrize(("way", "backend"), [("publish", "trio"), ("publisher", "asyncio")])
+def test_connection_that_a_firewall_has_dropped_is_replaced(shared, relay, way, backend):
+    options = lc.Options(ack_timeout=0.6, retry_timeout=10 * TIMEOUT, keepalive_interval=10 * TIMEOUT)
+
+    async def scenario():
+        async with lc.connect(relay.address, options=options) as client:
+            await client.create_stream(name := fresh())
+            async with client.publisher(name) as publisher:
+                for value in (b"before", b"after"):
+                    await (client.publish(name, value) if way == "publish" else await publisher.send(value))
+                    relay.forget()
+        return name
+
+    assert [m.value for m in read_all(shared.api(), run(backend, scenario))] == [b"before", b"after"]
+
+
+def test_message_behind_a_cancelled_one_is_not_taken_for_it(shared, relay):
+    api = shared.api()
+
+    async def scenario():
+        async with lc.connect(relay.address, options=OPTIONS) as client:
+            await client.create_stream(name := fresh())
+            await client.publish(name, b"first")
+            relay.lose_answers()
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(client.publish, name, b"cancelled")
+                await until(lambda: partition_metadata(api, name).newestOffset == 1)
+                tasks.cancel_scope.cancel()
+            relay.cut()
+            assert (await client.publish(name, b"next")).offset == 2
+
+    run("asyncio", scenario)
+
+
+def test_publisher_that_is_left_by_an_exception_warns_of_messages_without_acks(relay, caplog):
+    async def scenario():
+        async with lc.connect(relay.address, options=OPTIONS) as client:
+            await client.create_stream(name := fresh())
+            relay.lose_answers()
+            async with client.publisher(name) as publisher:
+                await publisher.send_batch([b"one", b"two"])
+                raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        run("asyncio", scenario)
+    assert caplog.text.count("2 messages have no ack and may be lost") == 1
+
+
 @both_backends
 def test_earlier_server_gets_a_message_once_without_at_least_once(shared, relay, earlier, backend):
     api = shared.api()

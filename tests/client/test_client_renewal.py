@@ -153,6 +153,45 @@ def test_publisher_without_acks_continues_with_a_renewed_token(files, server, tm
     assert not [text for text in caplog.messages if "lost" in text]
 
 
+def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(files, server, tmp_path):
+    path = tmp_path / "token"
+    config = {**server.config, "clustering.secret": "0123456789abcdef" * 2}
+
+    def at_both(change, **arguments):
+        before = second.log.count("tokens are in force")
+        result = change(files, first, **arguments)
+        until(lambda: second.log.count("tokens are in force") > before)
+        return result
+
+    async def publish(publisher, sent):
+        values = [b"%d" % number for number in range(len(sent), len(sent) + 20)]
+        await publisher.send_batch(lc.Outgoing(value, partition=int(value) % 2) for value in values)
+        await publisher.flush()
+        sent += values
+
+    async def scenario():
+        write(path, await in_thread(at_both, issue))
+        tls, sent = lc.tls_context(ca=files.directory / "ca.pem"), []
+        async with lc.connect(first.address, tls=tls, token=path) as client:
+            while len((await client.metadata()).brokers) < 2:
+                await anyio.sleep(0.01)
+            await client.create_stream(name := fresh(), partitions=2)
+            async with client.publisher(name) as publisher:
+                while not sent or not all(queue.leader for queue in publisher._queues.values()):
+                    await publish(publisher, sent)
+                write(path, renewed := await in_thread(at_both, issue))
+                await in_thread(at_both, revoke, keep=renewed)
+                await publish(publisher, sent)
+            for partition in range(2):
+                async with client.subscribe(name, partition, start="earliest", stop="latest") as messages:
+                    assert [message.value async for message in messages] == sent[partition::2]
+
+    with Server(tmp_path / "first", config) as first:
+        config |= {"clustering.raft.bootstrap.seed": False, "nats.servers": [first.nats_url]}
+        with Server(tmp_path / "second", config, embedded=False) as second:
+            run("asyncio", scenario)
+
+
 def test_refused_messages_without_acks_cause_a_warning(files, server, caplog):
     async def scenario():
         token = await in_thread(issue, files, server)

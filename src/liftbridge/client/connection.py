@@ -54,6 +54,7 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 # grpc-go closes connections that get more than two PINGs in shorter intervals than five minutes.
 _POLITE_INTERVAL = 310.0
 _LATE = 0.5  # seconds by which a task wakes up late when the program blocks the event loop
+_SHORTEST_SILENCE = 1.0  # seconds without a byte before a missing answer is blamed on the connection
 _READ_SIZE = 256 * 1024
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
@@ -440,6 +441,14 @@ class Connection:
         self._settled.set()
         self._slot.wake()
         self._scope.cancel()
+
+    def is_silent_since(self, time: float) -> bool:
+        """Whether no byte has come since a request at this time, whose answer is overdue.
+
+        Firewalls and load balancers drop idle connections and tell neither end. The keep-alive notices that
+        only when a publish has used up its time.
+        """
+        return self.last_received < min(time, anyio.current_time() - _SHORTEST_SILENCE)
 
     def retire(self) -> None:
         """Take no new calls, and end with the last one that is open."""

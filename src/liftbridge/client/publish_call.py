@@ -17,6 +17,7 @@ from collections.abc import Callable
 
 import anyio
 
+from liftbridge.client.connection import Connection
 from liftbridge.client.errors import (
     AckTimeoutError,
     DeadlineExceededError,
@@ -112,13 +113,13 @@ async def publish_one(
     elif stream is not None and fields is not None:
         leader = router.leaders.connection(stream, partition)
     while True:
-        reached = False
+        connection, began = None, anyio.current_time()
         if fields is not None:
-            numbered = request + fields(anyio.current_time())
+            numbered = request + fields(began)
         try:
             with anyio.fail_after(pauses.left):
                 connection = leader or await router.any_connection()
-                reached = True
+                began = anyio.current_time()
                 attempt_timeout = min(timeout, pauses.left)
                 margin = min(_MARGIN, attempt_timeout / 10)
                 answer = await connection.unary("Publish", numbered, attempt_timeout, margin=margin)
@@ -126,21 +127,32 @@ async def publish_one(
         except TlsError:
             raise
         except RpcError as error:
-            sent = sent or (reached and error.may_have_run and not passes_soon(error))
+            sent = sent or (connection is not None and error.may_have_run and not passes_soon(error))
             failure: RpcError = error
         except TimeoutError:
-            sent = sent or reached
+            sent = sent or connection is not None
             failure = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "no server answered in time")
         again = _may_be_sent_again(
             failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None
         )
+        silent = _retire_if_silent(connection, failure, began)
         if leader is not None and again:
             router.leader_failed(leader)
-        elif failure.code is StatusCode.UNAVAILABLE:
+        elif silent or failure.code is StatusCode.UNAVAILABLE:
             router.prefer_another()
         leader = None
         if not again or not await pauses.wait():
             raise _publish_error(failure, sent=sent) from failure
+
+
+def _retire_if_silent(connection: Connection | None, failure: RpcError, began: float) -> bool:
+    """Let the next attempt have a new connection if this one has brought nothing in all its time."""
+    if connection is None or failure.code is not StatusCode.DEADLINE_EXCEEDED:
+        return False
+    silent = connection.is_silent_since(began)
+    if silent:
+        connection.retire()
+    return silent
 
 
 def _acknowledged(response: api_pb2.PublishResponse, policy: AckPolicy, partition: int) -> Ack | None:

@@ -23,6 +23,7 @@ Tests: tests/client/test_client_publishing.py, tests/client/test_client_lost_ans
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -89,6 +90,8 @@ _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
 _PASSING = (_Code.INTERNAL, _Code.UNKNOWN)
 # The server refuses every call of this client.
 _FINAL = (StatusCode.UNAUTHENTICATED, StatusCode.PERMISSION_DENIED, StatusCode.UNIMPLEMENTED)
+
+logger = logging.getLogger("liftbridge.client")
 
 
 class Publisher:
@@ -360,7 +363,7 @@ class Publisher:
         with call:
             async with anyio.create_task_group() as tasks:
                 self._leaders.begin(tasks)
-                for work in (self._send, self._receive, self._watch, self._repeat):
+                for work in (self._send, self._receive, partial(self._watch, connection), self._repeat):
                     tasks.start_soon(protected(self._until_lost), work, call, lost, tasks.cancel_scope)
         raise lost[0]
 
@@ -547,7 +550,7 @@ class Publisher:
             self._progress = True
             if call not in self._leaders:
                 self._answered = anyio.current_time()
-            self._end_for_renewal(call)
+                self._end_for_renewal(call)
             await anyio.lowlevel.checkpoint()
         if self._renewing:
             self._router.note_refusal(call.token)
@@ -607,10 +610,12 @@ class Publisher:
 
         The next call gets a new token, and the refused messages.
         """
+        if not self._renewing:
+            return
         if self._policy is AckPolicy.NONE:
             return  # nobody knows whether all are answered before the server ends the call
         unanswered = [each for each in self._in_flight.values() if not each.refused]
-        if self._renewing and not set(unanswered) - set(self._refused):
+        if not set(unanswered) - set(self._refused):
             self._router.note_refusal(call.token)
             raise RpcError(StatusCode.UNAVAILABLE, "the token is not valid any more")
 
@@ -655,32 +660,42 @@ class Publisher:
         self._work.set()
         self._settled.wake()  # `_send_alone` may wait until nothing is in flight
 
-    async def _watch(self, call: Call) -> None:
+    async def _watch(self, connection: Connection, call: Call) -> None:
         """Give up messages whose ack does not come, or send them again."""
         while True:
             now = anyio.current_time()
             due = min((future.deadline for future in self._in_flight.values()), default=math.inf)
             if due > now:
                 await anyio.sleep(min(due - now, self._ack_timeout / 4))
-                continue
-            text = f"no ack came in {self._ack_timeout:g} s"
-            late: set[Connection] = set()
-            for future in [future for future in self._in_flight.values() if future.deadline <= now]:
-                leader = self._queues[future.partition].leader if self._numbered else None
-                if leader is not None:
-                    late.add(leader)
-                if not (self._at_least_once or self._numbered) or now >= future.give_up:
-                    error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
-                    self._settle(future, None, error)
-                elif leader is None:
-                    if now > self._answered + self._ack_timeout:
-                        raise RpcError(StatusCode.UNAVAILABLE, text, may_have_run=True)
-                    self._send_again(future)
-            for leader in late:
+            else:
+                self._on_overdue(connection, now)
+                self._settled.wake()
+            self._end_for_renewal(call)  # the last answer may have come from a leader
+
+    def _on_overdue(self, connection: Connection, now: float) -> None:
+        """Handle the messages whose acks are overdue. Raises RpcError to end the call on `connection`."""
+        text = f"no ack came in {self._ack_timeout:g} s"
+        repeats = self._at_least_once or self._numbered
+        late: set[Connection | None] = set()
+        stalled = False
+        for future in [future for future in self._in_flight.values() if future.deadline <= now]:
+            leader = self._queues[future.partition].leader if self._numbered else None
+            late.add(leader)
+            if not repeats or now >= future.give_up:
+                error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
+                self._settle(future, None, error)
+            elif leader is None:
+                stalled = now > self._answered + self._ack_timeout
+                self._send_again(future)
+        for leader in late:
+            if leader is not None:
                 self._router.leader_failed(leader)
                 self._leaders.end(leader)
-            self._settled.wake()
-            self._end_for_renewal(call)
+            elif repeats and connection.is_silent_since(now - self._ack_timeout):
+                connection.retire()
+                stalled = True
+        if stalled:
+            raise RpcError(StatusCode.UNAVAILABLE, text, may_have_run=True)
 
     def _send_again(self, future: PublishFuture) -> None:
         """The server goes on answering, only not with an ack for this message."""
@@ -760,4 +775,12 @@ class Publisher:
     def close(self, reason: str) -> None:
         """Take no more messages; what is not settled fails."""
         self._closed = True
+        if self.outstanding:  # the program has left the block by an exception, and may await no future
+            logger.warning(
+                "publisher of stream %r: %d messages have no ack and may be lost, because %s; call `flush` "
+                "first to wait for them",
+                self._stream,
+                self.outstanding,
+                reason,
+            )
         self._fail_all(UnknownOutcomeError(StatusCode.CANCELLED, reason, may_have_run=True))
