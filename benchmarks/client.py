@@ -3,7 +3,8 @@
 `publish` sends batches through one publisher and waits for all acks; `publish one by one` waits for each
 before the next; `subscribe` reads a stream from its beginning to its end as `Message` objects, by `async for`
 and by `batch`. The server is one of its own, sync policy `never`; the client runs in this process, on Trio
-and on asyncio.
+and on asyncio. Both ways to publish also run without producer numbers, as with servers of earlier versions;
+the runs with and without take turns.
 
     python benchmarks/client.py [--messages 100000] [--size 128] [--repeat 5] [--data-dir .]
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import itertools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -66,29 +68,47 @@ WORKLOADS: dict[str, Callable[[lc.Client, str, list[bytes]], Awaitable[int]]] = 
 }
 
 
+async def no_numbers() -> bool:
+    return False
+
+
 async def measure(server: ServerUnderTest, options: argparse.Namespace, prefix: str) -> list[list[str]]:
     """All workloads on the running event loop; the rows of the table."""
     host, port = server.grpc
     values = [bytes(options.size)] * options.messages
-    rows = []
-    async with lc.connect(f"{host}:{port}") as client:
-        await client.create_stream(full := f"{prefix}-full")
+    names = (f"{prefix}-{number}" for number in itertools.count())
+    runs: dict[str, list[tuple[float, float, float]]] = {}
+    async with lc.connect(f"{host}:{port}") as client, lc.connect(f"{host}:{port}") as plain:
+        # The client has no setting for this: it numbers messages whenever the servers know numbers.
+        plain._router.takes_numbers = no_numbers
+        await client.create_stream(full := next(names))
         await publish(client, full, values)
+        if not (await client.metadata([full])).producer_numbers:
+            raise SystemExit("the server takes no producer numbers, so both clients would do the same")
         for workload, work in WORKLOADS.items():
-            rates, costs, server_costs = [], [], []
-            for number in range(options.repeat + 1):
+            publishes = workload.startswith("publish")
+            rows = {workload: client, f"{workload}, no numbers": plain} if publishes else {workload: client}
+            for number, (row, caller) in itertools.product(range(options.repeat + 1), rows.items()):
                 name = full
-                if workload.startswith("publish"):
-                    await client.create_stream(name := f"{prefix}-{len(rows)}-{number}")
+                if publishes:
+                    await client.create_stream(name := next(names))
                 cpu = CpuMeter(server.pids)
                 with Spent() as spent:
-                    count = await work(client, name, values)
+                    count = await work(caller, name, values)
                 if number:  # the first is to warm up
-                    rates.append(count / spent.wall)
-                    costs.append(spent.cpu * 1e6 / count)
-                    server_costs.append((cpu.used()["server"] or 0.0) * 1e6 / count)
-            rows.append([workload, spread(rates, 0), spread(costs, 2), spread(server_costs, 2)])
-    return rows
+                    server_cpu = cpu.used()["server"] or 0.0
+                    run = count / spent.wall, spent.cpu * 1e6 / count, server_cpu * 1e6 / count
+                    runs.setdefault(row, []).append(run)
+    return [
+        [
+            row,
+            *(
+                spread(list(column), digits)
+                for column, digits in zip(zip(*each, strict=True), (0, 2, 2), strict=True)
+            ),
+        ]
+        for row, each in runs.items()
+    ]
 
 
 async def main(options: argparse.Namespace) -> None:
