@@ -343,6 +343,7 @@ class Client:
             pause=options.retry_pause,
             at_least_once=at_least_once,
             fields=None if producer is None else producer.next_fields(),
+            stream=stream,
         )
         if producer is not None:
             self._producers.put_back(stream, chosen, producer)

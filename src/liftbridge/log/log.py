@@ -13,21 +13,14 @@ Tests: tests/log/test_log_machine.py.
 
 from __future__ import annotations
 
-import time
 import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge._log import (
-    ATTRIBUTE_EXPIRY,
-    ATTRIBUTE_MESSAGE_IDS,
-    ATTRIBUTE_NUMBERS,
-    SEGMENT_HEADER_BYTES,
-    KnownMessages,
-    LogError,
-)
+from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, KnownMessages
 from liftbridge.log.encryption_keys import Keyring
 from liftbridge.log.epochs import epochs_of
+from liftbridge.log.known import learn_known
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.options import LogOptions
 from liftbridge.log.reader import LogReader
@@ -36,11 +29,6 @@ from liftbridge.log.segment_codecs import SegmentCodecs
 from liftbridge.log.segments import open_segments
 from liftbridge.log.state import LogState, Segments
 from liftbridge.log.writer import LogWriter
-from liftbridge.quantities import INT64_MAX
-
-# A start reads the numbers of producers so far back from the end of the log. A client with an older message
-# gets an error, which says that the message may have been stored.
-_PRODUCERS_READ_NS = 120 * 10**9
 
 
 class Log:
@@ -87,7 +75,7 @@ class Log:
             begin_encryption(found, stream_id, partition, codecs)
         segments = Segments(tuple(found.sealed), found.active)
         state = LogState(directory, stream_id, partition, options, codecs, segments)
-        _learn_known(state)
+        learn_known(state)
         return cls(state, found)
 
     def close(self) -> None:
@@ -186,22 +174,3 @@ class Log:
         """Bytes of batches in the log."""
         segments = self._state.segments
         return sum(each.size for each in segments.sealed) + segments.active.end - SEGMENT_HEADER_BYTES
-
-
-def _learn_known(state: LogState) -> None:
-    """Read the ids of the last window, that of the last message, and the numbers of the last producers.
-    Those in damaged parts stay unknown."""
-    segments, window = state.segments, state.options.dedup_window_ns
-    newest = segments.active.last_timestamp
-    if not newest:
-        return
-    ids_since = min(time.time_ns() - window, newest) if window else INT64_MAX
-    numbers_since = state.known.complete_since = newest - _PRODUCERS_READ_NS
-    since = min(ids_since, numbers_since)
-    for sealed in segments.sealed:
-        has_known = sealed.summary.attributes & (ATTRIBUTE_MESSAGE_IDS | ATTRIBUTE_NUMBERS)
-        if has_known and sealed.summary.last_timestamp >= since:
-            with suppress(LogError, OSError):
-                sealed.open().learn_known(state.known, ids_since, numbers_since)
-    with suppress(LogError, OSError):
-        segments.active.learn_known(state.known, ids_since, numbers_since)

@@ -726,8 +726,9 @@ cdef class PartitionSink(Sink):
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""
         if place == NUMBER_PASSED:
             return NUMBER_IN_DOUBT
-        if place == NUMBER_UNKNOWN and not self.known.knows_since(now - <int64_t> numbered.age * 1000000):
-            return NUMBER_IN_DOUBT
+        if place == NUMBER_UNKNOWN and numbered.age:  # a first copy is new, whatever the clock says
+            if not self.known.knows_since(now - <int64_t> numbered.age * 1000000):
+                return NUMBER_IN_DOUBT
         # Without an older message that may come again, those that are missing were acked and lost, or given up.
         return NULL if place == NUMBER_NEXT or numbered.unacked == 0 else NUMBER_TOO_EARLY
 
