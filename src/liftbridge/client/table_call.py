@@ -1,0 +1,76 @@
+"""`Client.table`. It imports the code for tables when it is called, so other programs do not load it.
+
+Tests: tests/client/test_client_table.py.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from liftbridge.client.options import Options
+    from liftbridge.client.routing import Router
+    from liftbridge.client.subscription import OnGap
+    from liftbridge.client.table import Table
+    from liftbridge.client.table_query import Start
+    from liftbridge.client.values import StopPosition
+
+
+class TableCall:
+    """The part of `Client` that makes tables."""
+
+    _router: Router
+    _options: Options
+
+    async def table(
+        self,
+        stream: str,
+        *,
+        partitions: Iterable[int] | None = None,
+        start: Start = "earliest",
+        stop: StopPosition = "latest",
+        subjects: Iterable[str] | None = None,
+        keys: Iterable[bytes] | None = None,
+        headers: Mapping[str, bytes | None] | None = None,
+        key: Literal["bytes", "text", "base64"] = "bytes",
+        value: Literal["bytes", "text", "base64", "json"] = "bytes",
+        schema: object = None,
+        columns: Iterable[str] | None = None,
+        flat: bool = False,
+        on_gap: OnGap | None = None,
+        resume: bool = False,
+    ) -> Table:
+        """Return a stream as a table for Polars, DuckDB, pandas and pyarrow. docs/tables.md explains it.
+
+        The table ends with the messages that the stream has now. Each query reads them from the servers, over
+        connections of its own. So the table works in any thread, and after the client is closed.
+
+        Args:
+            partitions: which ones; None for all.
+            start: where to begin in each partition: "earliest", an offset or a time.
+            stop: where to end, inclusive: "latest", an offset or a time.
+            subjects: only messages on one of these NATS subjects; wildcards are allowed.
+            keys: only messages with one of these keys.
+            headers: only messages with all of these headers. A value of None stands for any value.
+            key: the type of the column `key`.
+            value: the type of the column `value`. With "json", each field gets a column instead, with the
+                type that it has in the first 1,000 rows.
+            schema: the fields of the JSON and their types, such as `{"amount": float, "tags": [str]}`.
+            columns: only these columns, in this order.
+            flat: headers, lists and objects become JSON text, as CSV needs it.
+            on_gap: is called with a `Gap` when retention has removed rows before a query has read them. If it
+                raises, the query fails.
+            resume: resume partitions that are paused.
+
+        Raises:
+            NotFoundError: there is no such stream or partition.
+            PartitionPausedError: a partition is paused, and `resume` is False.
+            ValueError, TypeError: an argument makes no sense.
+        """
+        arguments = {name: given for name, given in locals().items() if name not in ("self", "resume")}
+        from liftbridge.client.table_query import Query
+        from liftbridge.client.table_server import table_of_servers
+
+        return await table_of_servers(self._router, self._options, Query.of(**arguments), resume=resume)

@@ -1,0 +1,132 @@
+# Cuts the messages of a partition to the range of a table. Included by _table.pyx.
+
+
+cdef class Span:
+    """The part of one partition that belongs to a table, and how far it was read.
+
+    Arguments:
+        first, last: the offsets, inclusive.
+        since: it begins at the first message that is not older than this time (ns).
+        until: it ends before the first message that is newer than this time (ns).
+        max_message_bytes: a longer message is an error.
+
+    Attributes:
+        next_offset: where reading continues.
+        first_taken: the offset of the first message that was taken, -1 before it.
+        done: whether the end is reached.
+    """
+
+    cdef readonly int64_t next_offset, first_taken, last, since
+    cdef readonly bint done
+    cdef int64_t until, gap_first
+    cdef size_t limit
+    cdef bint gap_follows
+
+    def __init__(
+        self, int64_t first, int64_t last, int64_t since=INT64_MIN, int64_t until=INT64_MAX,
+        size_t max_message_bytes=UINT32_MAX,
+    ):
+        self.next_offset, self.first_taken, self.last = first, -1, min(last, INT64_MAX - 1)
+        self.since, self.until, self.limit = since, until, max_message_bytes
+        self.done = first > last
+
+    def restart(self):
+        """The bytes of another call follow."""
+        self.gap_follows = False
+
+    def skip_to(self, int64_t offset):
+        """Continue at an offset. Returns the offsets of the span that this leaves out, as a range."""
+        cdef int64_t first = self.next_offset
+        self._move(offset)
+        return range(first, self.next_offset)
+
+    cdef inline void _move(self, int64_t offset) noexcept nogil:
+        self.next_offset = max(self.next_offset, min(offset, self.last + 1))
+        self.done = self.done or self.next_offset > self.last
+
+    def take(self, const uint8_t[::1] data not None):
+        """Return the gRPC messages in `data` that belong to the span, the number of bytes that are used up, and the
+        ranges of offsets that the server has announced as removed.
+
+        An incomplete message at the end is not used. Reports of positions are left out. Raises ValueError.
+        """
+        cdef slice_t rest = _slice_of(data)
+        cdef bytearray taken = PyByteArray_FromStringAndSize(NULL, rest.size)
+        cdef uint8_t* out = <uint8_t*>PyByteArray_AS_STRING(taken)
+        cdef size_t size = 0
+        cdef int found = 1
+        cdef list gaps = []
+        while found > 0:
+            with nogil:
+                found = self._copy(&rest, out, &size)
+            if found > 0 and self.next_offset > self.gap_first:
+                gaps.append(range(self.gap_first, self.next_offset))
+        if found == -1:
+            raise ValueError(f"a message is compressed or has more than {self.limit} bytes (max_message_bytes)")
+        if found < 0:
+            raise ValueError("a message is not valid protobuf")
+        PyByteArray_Resize(taken, size)
+        return taken, data.shape[0] - rest.size, gaps
+
+    cdef int _copy(self, slice_t* rest, uint8_t* out, size_t* size) noexcept nogil:
+        """Returns 1 behind a gap, 0 at the end, -1 for a wrong prefix, -2 for a wrong message."""
+        cdef slice_t body
+        cdef message m
+        cdef int found
+        while not self.done:
+            found = frame_next(rest, self.limit, &body)
+            if found <= 0:
+                return found
+            if body.size == 0:
+                self.gap_follows = True
+                continue
+            if not message_read(body, &m):
+                return -2
+            if m.is_report:
+                continue
+            if self.gap_follows:
+                self.gap_follows = False
+                self.gap_first = self.next_offset
+                self._move(m.offset)
+                return 1
+            if m.offset < self.next_offset:
+                continue
+            if m.offset > self.last or m.timestamp > self.until:
+                self.done = True
+                break
+            self._move(m.offset + 1)
+            if m.timestamp >= self.since:
+                self.since = INT64_MIN
+                if self.first_taken < 0:
+                    self.first_taken = m.offset
+                memcpy(out + size[0], body.at - FRAME_PREFIX, FRAME_PREFIX + body.size)
+                size[0] += FRAME_PREFIX + body.size
+        return 0
+
+
+def frames_of_backup(const uint8_t[::1] encoded not None):
+    """Return the messages in encoded `Messages` of proto/backup.proto as gRPC messages. Raises ValueError."""
+    cdef slice_t rest = _slice_of(encoded)
+    cdef proto_field field
+    cdef cbool failed = False, valid = True
+    cdef buffer_t out = buffer_t(NULL, 0, 0, &failed)
+    cdef uint8_t prefix[5]
+    cdef int i
+    prefix[0] = 0
+    with nogil:
+        buffer_room(&out, rest.size + rest.size // 8)
+        while valid and rest.size:
+            valid = proto_next(&rest, &field)
+            if valid and field.tag == 3 << 3 | WIRE_BYTES:
+                for i in range(4):
+                    prefix[4 - i] = field.bytes.size >> (8 * i) & 0xFF
+                buffer_add(&out, prefix, FRAME_PREFIX)
+                buffer_add(&out, field.bytes.at, field.bytes.size)
+    try:
+        if failed:
+            raise MemoryError
+        if not valid:
+            raise ValueError("a block is not valid protobuf")
+        return PyBytes_FromStringAndSize(<char*>out.data, out.size)
+    finally:
+        free(out.data)

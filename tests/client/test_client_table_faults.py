@@ -1,0 +1,234 @@
+"""A table is complete or fails, whatever happens to its stream, its servers and its reader."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from datetime import timedelta
+
+import duckdb
+import pyarrow as pa
+import pytest
+from calls import TIMEOUT, fresh, until
+from harness import Server
+from relay import Relay
+from table_support import offsets, polars, publish, read
+
+import liftbridge.client as lc
+from liftbridge.client import sync
+from liftbridge.client.table import TableError
+
+COUNT = 400
+VALUES = [bytes(100_000)] * COUNT  # several batches, and more than a scan reads ahead
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("server"), {"streams.sync.policy": "never"}) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(server):
+    with sync.connect(server.address) as connected:
+        yield connected
+
+
+def filled(client, values=VALUES, **settings):
+    client.create_stream(name := fresh(), **settings)
+    publish(client, name, values)
+    return name
+
+
+@pytest.fixture(scope="module")
+def large(client):
+    return filled(client)
+
+
+def after_first_piece(table, action):
+    """Do something once, in the middle of the next query."""
+
+    def once(_):
+        table.on_progress = None
+        action()
+
+    table.on_progress = once
+
+
+def test_lost_connections_cost_no_row(server, large):
+    with Relay(server.address) as relay, sync.connect(relay.address) as client:
+        table, found = client.table(large), []
+        for batch in pa.RecordBatchReader.from_stream(table):
+            found += batch["offset"].to_pylist()
+            relay.cut()
+    assert found == list(range(COUNT))
+
+
+@pytest.mark.parametrize(
+    ("query", "raised"),
+    [
+        (read, OSError),
+        (polars.DataFrame, polars.exceptions.ComputeError),
+        (lambda rows: duckdb.sql("select count(*) from rows").fetchall(), duckdb.Error),
+    ],
+    ids=["pyarrow", "polars", "duckdb"],
+)
+def test_error_half_way_reaches_the_reader(server, large, query, raised):
+    options = lc.Options(timeout=1, retry_timeout=0.1)
+    with Relay(server.address) as relay, sync.connect(relay.address, options=options) as client:
+        table = client.table(large)
+        after_first_piece(table, lambda: relay.cut(refuse=True))
+        with pytest.raises(raised, match=f"partition 0 of stream '{large}' at offset"):
+            query(table)
+        assert isinstance(table.error, lc.UnavailableError)
+        relay.admit()
+        assert len(offsets(table)) == COUNT
+
+
+def test_readers_take_the_empty_batches_of_a_query_that_waits(client, large, monkeypatch):
+    monkeypatch.setattr("liftbridge.client.table.BATCH_SECONDS", 0.001)
+    monkeypatch.setattr("liftbridge.client.table_server.BATCH_SECONDS", 0.001)
+    slow = client.table(large, start=COUNT - 30, columns=["offset", "headers"])
+    nothing = client.table(large, keys=[b"absent"])
+    assert {len(batch) for batch in pa.RecordBatchReader.from_stream(nothing)} == {0}
+    assert polars.DataFrame(nothing).height == 0
+    assert polars.DataFrame(slow)["offset"].to_list() == list(range(COUNT - 30, COUNT))
+    assert duckdb.sql("select count(*) from (from slow union all by name from nothing)").fetchall() == [(30,)]
+
+
+def test_purge_during_a_query_is_counted(client, caplog):
+    name, gaps = filled(client), []
+    table = client.table(name, on_gap=gaps.append)
+    after_first_piece(table, lambda: client.cluster.purge_stream(name, before_offset=COUNT - 10))
+    found = offsets(table)
+    (gap,) = gaps
+    assert found == [*range(gap.first), *range(COUNT - 10, COUNT)]
+    assert table.missing == gap.count == COUNT - len(found)
+    assert f"lacks offsets {gap.first} to {COUNT - 11} of partition 0" in caplog.text
+
+
+def test_rows_that_are_gone_before_a_query_are_counted(client):
+    def refuse(gap):
+        raise LookupError(f"{gap.count} are gone")
+
+    name = filled(client, [b""] * 10)
+    client.cluster.purge_stream(name, before_offset=2)
+    table, strict = client.table(name), client.table(name, on_gap=refuse)
+    assert (offsets(table), table.missing) == (list(range(2, 10)), 0)
+    client.cluster.purge_stream(name, everything=True)
+    assert (offsets(table), table.missing) == ([], 8)
+    with pytest.raises(OSError, match="LookupError: 8 are gone"):
+        read(strict)
+    assert offsets(client.table(name)) == []
+
+
+def test_table_ends_although_its_last_messages_have_expired(client):
+    name = filled(client, [b"stays", lc.Outgoing(b"expires", headers={"Nats-TTL": b"1"})])
+    table = client.table(name)
+    until(lambda: offsets(table) == [0])
+    assert table.missing == 0
+
+
+def test_compacted_stream(client):
+    settings = {"compact_enabled": True, "segment_max_bytes": 1, "cleaner_interval": timedelta(seconds=0.05)}
+    client.create_stream(name := fresh(), **settings)
+    for key in b"abbbc":
+        client.publish(name, b"v", key=bytes([key]))
+    table = client.table(name, stop=2)
+    until(lambda: offsets(client.table(name)) == [0, 3, 4])
+    assert (offsets(table), table.missing) == ([0], 0)
+
+
+@pytest.mark.parametrize("messages", [None, 0, 5])
+def test_deleted_stream_is_an_error_even_if_another_has_its_name(client, messages):
+    table = client.table(name := filled(client, [b"old"] * 3))
+    client.delete_stream(name)
+    if messages is not None:
+        client.create_stream(name)
+        publish(client, name, [b"new"] * messages)
+    with pytest.raises(OSError, match="was deleted"):
+        read(table)
+    assert isinstance(table.error, lc.StreamDeletedError)
+
+
+def test_paused_and_readonly_partitions(client):
+    table = client.table(name := filled(client, [b""] * 3))
+    client.pause_stream(name)
+    with pytest.raises(OSError, match="is paused"):
+        read(table)
+    with pytest.raises(lc.PartitionPausedError, match="resume=True"):
+        client.table(name)
+    resuming = client.table(name, resume=True)
+    client.pause_stream(name)
+    assert offsets(resuming) == [0, 1, 2]
+    client.set_readonly(name)
+    assert offsets(client.table(name)) == [0, 1, 2]
+
+
+def test_message_above_the_limit_is_an_error(server, large):
+    with sync.connect(server.address, options=lc.Options(max_message_bytes=50_000)) as client:
+        with pytest.raises(TableError, match=r"at offset 0: .* more than 50000 bytes"):
+            client.table(large)
+
+
+PROGRAM = """
+import sys, time
+import duckdb, polars, pyarrow
+from liftbridge.client.sync import Options, connect
+rows = connect(sys.argv[1], options=Options(retry_timeout=1e6)).table(sys.argv[2])
+"""
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "polars.DataFrame(rows)",
+        "pyarrow.table(rows)",
+        "duckdb.sql('select count(*) from rows').fetchall()",
+    ],
+)
+def test_ctrl_c_ends_a_query_that_waits_for_a_server(server, large, query):
+    code = f"""{PROGRAM}
+def stall(_):
+    rows.on_progress = None
+    print(flush=True)
+    input()
+    print(flush=True)
+rows.on_progress = stall
+try:
+    try:
+        {query}
+    except Exception:
+        while True:  # a program that goes on after errors is interrupted all the same
+            time.sleep(0.01)
+except KeyboardInterrupt:
+    print("KeyboardInterrupt")
+"""
+    with Relay(server.address) as relay:
+        command = [sys.executable, "-c", code, relay.address, large]
+        with subprocess.Popen(command, stdin=-1, stdout=-1, stderr=-1, text=True) as program:
+            try:
+                assert program.stdout.readline() == "\n"
+                relay.cut(refuse=True)
+                print(file=program.stdin, flush=True)
+                assert program.stdout.readline() == "\n"
+                program.send_signal(signal.SIGINT)
+                assert program.communicate(timeout=TIMEOUT) == ("KeyboardInterrupt\n", "")
+            finally:
+                program.kill()
+
+
+def test_python_ends_cleanly_with_queries_that_are_not_finished(server, large):
+    code = f"""{PROGRAM}
+reader = pyarrow.RecordBatchReader.from_stream(rows)
+batch = reader.read_next_batch()
+unread = rows.__arrow_c_stream__()
+assert duckdb.sql('select "offset" from rows limit 1').fetchall() == [(0,)]
+result = duckdb.connect().execute('select value from rows')
+result.fetchone()
+duckdb.sql('select value from rows where "offset" > 1 limit 1').fetchall()
+"""
+    command = [sys.executable, "-c", code, server.address, large]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
+    assert (done.returncode, done.stderr) == (0, "")
