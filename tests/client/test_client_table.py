@@ -47,6 +47,13 @@ def shop(client):
     return name
 
 
+def in_pandas(table):
+    """Python 3.10 has no pandas 3."""
+    if hasattr(pandas.DataFrame, "from_arrow"):
+        return pandas.DataFrame.from_arrow(table)
+    return pa.table(table).to_pandas()
+
+
 def stream_of(client, values):
     client.create_stream(name := fresh())
     publish(client, name, values)
@@ -65,7 +72,7 @@ def test_all_readers_get_the_same_rows(client, shop):
     expected = [(number, ("eu", "us", None)[number % 3], number / 4) for number in range(3000)]
     assert polars.DataFrame(table).sort("id").select("id", "key", "amount").rows() == expected
     assert duckdb.sql("select id, key, amount from 'table' order by id").fetchall() == expected
-    assert sorted(pandas.DataFrame.from_arrow(table)["amount"]) == [each[2] for each in expected]
+    assert sorted(in_pandas(table)["amount"]) == [each[2] for each in expected]
     traced = "select id, tags from 'table' where headers['trace'] = '3' order by id desc limit 1"
     assert duckdb.sql(traced).fetchall() == [(2999, ["new", "new"])]
 
@@ -142,7 +149,7 @@ def test_more_partitions_than_are_read_at_once(client):
 @pytest.mark.parametrize("arguments", [{}, {"value": "json"}, {"schema": {"a": [{"b": int}]}}])
 def test_empty_stream_has_columns(client, arguments):
     empty = client.table(stream_of(client, []), **arguments)
-    assert polars.DataFrame(empty).shape == pandas.DataFrame.from_arrow(empty).shape == (0, 7)
+    assert polars.DataFrame(empty).shape == in_pandas(empty).shape == (0, 7)
     assert duckdb.sql("select * from empty").fetchall() == []
 
 

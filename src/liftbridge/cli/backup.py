@@ -20,14 +20,14 @@ import argparse
 import os
 import time
 import zlib
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from liftbridge.bench.progress import ProgressBar
-from liftbridge.cli.backup_file import BackupFileError, BackupWriter, Writable, read_blocks
+from liftbridge.cli.backup_file import BackupFileError, BackupWriter, Writable, gap_text, read_blocks
 from liftbridge.cli.deferred import api_pb2, backup_pb2, lc, trio
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.messages import ADDED_HEADERS
@@ -92,8 +92,7 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Output
         unfinished = written.with_name(f"{written.name}.unfinished")
         with open_private(unfinished, replaced=written) as file:
             try:
-                backup = _Backup(client, file, names)
-                await backup.run()
+                backup = await _write(client, file, names)
                 await trio.to_thread.run_sync(_sync_and_check, file, unfinished)
                 fault = backup.fault(deletions=not options.all)
                 kept = written if fault is None else written.with_name(f"{written.name}.incomplete")
@@ -149,10 +148,17 @@ async def _write_once(
     options: argparse.Namespace, client: lc.Client, file: Writable, names: Sequence[str]
 ) -> None:
     """Write a backup to what cannot be read again. Raises CommandError if it lacks something."""
-    backup = _Backup(client, file, names)
-    await backup.run()
+    backup = await _write(client, file, names)
     if fault := backup.fault(deletions=not options.all):
         raise CommandError(f"{fault}; everything else is in the backup", fault.status)
+
+
+async def _write(client: lc.Client, file: Writable, names: Sequence[str]) -> Backup:
+    writer = BackupWriter(file)
+    backup = Backup(client, names, lambda block: trio.to_thread.run_sync(writer.write, block))
+    await backup.run()
+    await trio.to_thread.run_sync(writer.end)
+    return backup
 
 
 async def _chosen(options: argparse.Namespace, client: lc.Client) -> Sequence[str]:
@@ -179,8 +185,8 @@ def _sync_and_check(file: BinaryIO, path: Path) -> None:
         pass
 
 
-class _Backup:
-    """Writes some streams to a file. Call `run`.
+class Backup:
+    """Turns some streams into blocks, and gives each to `write`. Call `run`. Notes call the result `what`.
 
     Attributes:
         messages: the number of messages that were written.
@@ -188,13 +194,20 @@ class _Backup:
         lost_positions: the same for the positions of consumers and groups.
     """
 
-    def __init__(self, client: lc.Client, file: Writable, names: Sequence[str]) -> None:
+    def __init__(
+        self,
+        client: lc.Client,
+        names: Sequence[str],
+        write: Callable[[backup_pb2.Block], Awaitable[None]],
+        what: str = "backup",
+    ) -> None:
         self.messages = 0
         self.gaps: dict[str, backup_pb2.Gap] = {}
         self.lost_positions: dict[str, backup_pb2.Gap] = {}
         self._client = client
         self._names = names
-        self._writer = BackupWriter(file)
+        self._write = write
+        self._what = what
         self._created: dict[str, int] = {}
         """When each stream was created: another one may get its name."""
 
@@ -216,7 +229,9 @@ class _Backup:
         others = len({gap.stream for gap in faults}) - 1
         more = f", and {others} more streams lack something" if others else ""
         status = Exit.NOT_FOUND if all(gap.deleted for gap in faults) else Exit.FAILED
-        return CommandError(f"the backup is incomplete: {gap_text(faults[0])}{more}", status)
+        return CommandError(
+            f"the {self._what} is incomplete: {gap_text(faults[0], self._what)}{more}", status
+        )
 
     async def run(self) -> None:
         """Write everything."""
@@ -229,7 +244,7 @@ class _Backup:
                 await self._write_stream(name, await self._same_stream(name, known))
         contents = await self._contents()
         total = sum(each.high_watermark + 1 - each.first_offset for each in contents.values())
-        progress = Progress(total, "backup")
+        progress = Progress(total, self._what)
         with progress:
             for (name, number), found in sorted(contents.items()):
                 if name not in self.gaps or not self.gaps[name].deleted:
@@ -237,10 +252,6 @@ class _Backup:
                         await self._write_partition(name, number, found, progress)
         end = backup_pb2.End(messages=self.messages, gaps=self._all_gaps)
         await self._write(backup_pb2.Block(end=end))
-        await trio.to_thread.run_sync(self._writer.end)
-
-    async def _write(self, block: backup_pb2.Block) -> None:
-        await trio.to_thread.run_sync(self._writer.write, block)
 
     @contextmanager
     def _noting_deletion(self, name: str) -> Iterator[None]:
@@ -250,12 +261,12 @@ class _Backup:
         except lc.NotFoundError:
             self.gaps[name] = backup_pb2.Gap(stream=name, reason="it was deleted meanwhile", deleted=True)
             self.lost_positions.pop(name, None)
-            note(gap_text(self.gaps[name]))
+            note(gap_text(self.gaps[name], self._what))
 
     def _note_unreadable(self, name: str, number: int, reason: str) -> None:
         gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason))
         gap.partitions.append(number)
-        note(gap_text(backup_pb2.Gap(stream=name, partitions=[number], reason=reason)))
+        note(gap_text(backup_pb2.Gap(stream=name, partitions=[number], reason=reason), self._what))
 
     async def _same_stream(self, name: str, known: lc.Metadata | None = None) -> lc.StreamInfo:
         """The stream of that name, if it is still the one that the backup has begun with.
@@ -286,7 +297,7 @@ class _Backup:
             if found.problem and name not in self.lost_positions:
                 gap = backup_pb2.Gap(stream=name, reason=found.problem, positions=True)
                 self.lost_positions[name] = gap
-                note(gap_text(gap))
+                note(gap_text(gap, self._what))
             if not found.last:
                 return
             found = await self._client.cluster.export_stream(name, after=found.last, partial=True)
@@ -299,7 +310,9 @@ class _Backup:
             with self._noting_deletion(name):
                 found = (await self._same_stream(name, known)).partitions
                 for number in [number for number, info in found.items() if info.paused]:
-                    note(f"partition {number} of stream {name} is paused, and is resumed for the backup")
+                    note(
+                        f"partition {number} of stream {name} is paused, and is resumed for the {self._what}"
+                    )
                     await self._resume(name, number)
                 partitions[name] = sorted(found)
         contents, known = await self._answers_of_leaders(partitions)
@@ -420,17 +433,6 @@ def is_unfinished(stream: lc.StreamInfo) -> bool:
     times = (each.readonly_changes for each in stream.partitions.values() if each.readonly)
     untouched = [each for each in times if each.first == each.latest == stream.creation_timestamp]
     return len(untouched) == len(stream.partitions) > 0
-
-
-def gap_text(gap: backup_pb2.Gap) -> str:
-    """What is missing, and why."""
-    if gap.positions:
-        return f"the backup lacks positions of consumers and groups in stream {gap.stream!r}: {gap.reason}"
-    if not gap.partitions:
-        return f"the backup has stream {gap.stream!r} not or in part: {gap.reason}"
-    numbers = ", ".join(map(str, gap.partitions))
-    word = "partition" if len(gap.partitions) == 1 else "partitions"
-    return f"the backup lacks messages of {word} {numbers} of stream {gap.stream!r}: {gap.reason}"
 
 
 def stored_form(received: bytes) -> bytes:

@@ -133,6 +133,17 @@ def read_blocks(file: BinaryIO, name: str) -> Iterator[backup_pb2.Block]:
             return
 
 
+def gap_text(gap: backup_pb2.Gap, what: str = "backup") -> str:
+    """What is missing in a backup or a copy, and why."""
+    if gap.positions:
+        return f"the {what} lacks positions of consumers and groups in stream {gap.stream!r}: {gap.reason}"
+    if not gap.partitions:
+        return f"the {what} has stream {gap.stream!r} not or in part: {gap.reason}"
+    numbers = ", ".join(map(str, gap.partitions))
+    word = "partition" if len(gap.partitions) == 1 else "partitions"
+    return f"the {what} lacks messages of {word} {numbers} of stream {gap.stream!r}: {gap.reason}"
+
+
 def _no_backup(name: str, head: bytes) -> BackupFileError:
     unpack = next((command for begin, command in _PACKED.items() if head.startswith(begin)), None)
     if unpack is None:

@@ -19,15 +19,15 @@ import stat
 import time
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO
 
-from liftbridge.cli.backup import Progress, gap_text, is_unfinished, stored_form
-from liftbridge.cli.backup_file import check_complete, read_blocks
+from liftbridge.cli.backup import Progress, is_unfinished, stored_form
+from liftbridge.cli.backup_file import check_complete, gap_text, read_blocks
 from liftbridge.cli.deferred import api_pb2, backup_pb2, lc, trio
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, note, plain
@@ -160,17 +160,26 @@ def _show(options: argparse.Namespace, output: Output) -> None:
 
 async def _restore(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     with _blocks(options) as blocks:
-        restore = _Restore(options, client)
-        try:
-            await restore.run(blocks)
-        except BaseException:
-            await restore.give_up()
-            raise
+        choices = Choices(options.stream, options.name, options.subject, options.retention_max_age)
+        restore = Restore(choices, client, options.timeout)
+        # Whoever writes a pipe may take long, and an interrupted restore has to clean up meanwhile.
+        await restore.run(lambda: trio.to_thread.run_sync(next, blocks, abandon_on_cancel=True))
     output.result(
         f"{restore.messages} messages of {len(restore.streams)} streams are restored, read again and "
         "complete",
         {"streams": [each.name for each in restore.streams.values()], "messages": restore.messages},
     )
+
+
+@dataclass(frozen=True)
+class Choices:
+    """Which streams are restored, none for all, and what changes in them. Notes call the result `what`."""
+
+    streams: Sequence[str]
+    name: str | None
+    subject: str | None
+    retention_max_age: timedelta | None
+    what: str = "restore"
 
 
 @dataclass
@@ -197,21 +206,27 @@ class _Stream:
     positions: dict[int, int] = field(default_factory=dict)
 
 
-class _Restore:
+class Restore:
     """Restores the streams in a file. `streams` has those that were created, by their name in the file."""
 
-    def __init__(self, options: argparse.Namespace, client: lc.Client) -> None:
+    def __init__(self, choices: Choices, client: lc.Client, timeout: float | None) -> None:
         self.streams: dict[str, _Stream] = {}
         self.messages = 0
-        self._options = options
+        self._choices = choices
         self._client = client
-        self._patience = max(RESTART_SECONDS, options.timeout or 0)
+        self._patience = max(RESTART_SECONDS, timeout or 0)
 
-    async def run(self, blocks: Iterator[backup_pb2.Block]) -> None:
-        """Restore everything. Raises CommandError and LiftbridgeError."""
+    async def run(self, next_block: Callable[[], Awaitable[backup_pb2.Block]]) -> None:
+        """Restore everything, or delete what was created. Raises CommandError and LiftbridgeError."""
+        try:
+            await self._restore_all(next_block)
+        except BaseException:
+            await self._give_up()
+            raise
+
+    async def _restore_all(self, next_block: Callable[[], Awaitable[backup_pb2.Block]]) -> None:
         while True:
-            # Whoever writes a pipe may take long, and an interrupted restore has to clean up meanwhile.
-            block = await trio.to_thread.run_sync(next, blocks, abandon_on_cancel=True)
+            block = await next_block()
             kind = block.WhichOneof("content")
             if kind == "header":
                 await self._check_names(block.header)
@@ -264,7 +279,7 @@ class _Restore:
                 # New messages must not get offsets that consumers have handled already.
                 await self._restore_messages(stream, number, next_offset=stream.positions[number] + 1)
 
-    async def give_up(self) -> None:
+    async def _give_up(self) -> None:
         """Delete what was created."""
         with trio.move_on_after(DELETE_SECONDS) as scope:
             scope.shield = True
@@ -280,22 +295,22 @@ class _Restore:
         except lc.LiftbridgeError as error:
             note(f"stream {name} is restored in part, and is not deleted: {error}")
         else:
-            note(f"the restore has failed; stream {name} is deleted again")
+            note(f"the {self._choices.what} has failed; stream {name} is deleted again")
 
     def _is_wanted(self, name: str) -> bool:
-        return not self._options.stream or name in self._options.stream
+        return not self._choices.streams or name in self._choices.streams
 
     async def _check_names(self, header: backup_pb2.Header) -> None:
         """Refuse what cannot work before anything is created."""
         wanted = [name for name in header.streams if self._is_wanted(name)]
-        missing = [name for name in self._options.stream if name not in header.streams]
+        missing = [name for name in self._choices.streams if name not in header.streams]
         if missing:
             text = f"the backup has no stream {missing[0]!r}; it has {', '.join(header.streams)}"
             raise CommandError(text, Exit.NOT_FOUND)
-        if self._options.name is not None:
+        if self._choices.name is not None:
             if len(wanted) != 1:
                 raise CommandError("--as renames one stream; choose it with --stream", Exit.USAGE)
-            wanted = [self._options.name]
+            wanted = [self._choices.name]
         existing = (await self._client.metadata()).streams
         for name in wanted:
             if name in existing and not is_unfinished(existing[name]):
@@ -306,12 +321,12 @@ class _Restore:
         if not self._is_wanted(stream.name):
             return
         definition = api_pb2.CreateStreamRequest.FromString(stream.definition)
-        definition.name = self._options.name or stream.name
+        definition.name = self._choices.name or stream.name
         before = definition.subject
-        definition.subject = self._options.subject or self._options.name or before
-        if self._options.retention_max_age is not None:
+        definition.subject = self._choices.subject or self._choices.name or before
+        if self._choices.retention_max_age is not None:
             # Rounded up: 0 would mean that there is no limit.
-            age = -(-self._options.retention_max_age // timedelta(milliseconds=1))
+            age = -(-self._choices.retention_max_age // timedelta(milliseconds=1))
             definition.retentionMaxAge.SetInParent()
             definition.retentionMaxAge.value = age
         restore_id = secrets.token_bytes(16)
@@ -330,7 +345,7 @@ class _Restore:
         )
         if replicas < definition.replicationFactor:
             note(f"stream {definition.name} has {replicas} replicas, not {definition.replicationFactor}")
-        if definition.subject != before and not self._options.subject:
+        if definition.subject != before and not self._choices.subject:
             note(
                 f"stream {definition.name} records subject {definition.subject}; with --subject {before} it "
                 f"records what {stream.name} did"

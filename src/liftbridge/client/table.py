@@ -122,7 +122,7 @@ class Table:
         return Rows(columns, subjects, query.keys, headers, BATCH_BYTES)
 
     def _infer(self, check: Callable[[], None]) -> Column:
-        """Look at the first rows, and at some of each partition: partitions often differ, as their keys do."""
+        """Look at the first rows, and at some of each partition, because those often differ."""
         shape, rows, seen, enough = Shape(), self._rows([]), Counter[int](), set[int]()
         with closing(self._source.read(enough)) as pieces:
             for piece in pieces:

@@ -1,0 +1,60 @@
+"""Streams as tables without a server: from a file of `liftbridge backup`, or from a data directory.
+
+    import polars
+    from liftbridge.tables import table
+
+    orders = polars.DataFrame(table("orders", source="orders.backup", value="json"))
+
+docs/tables.md shows the rest. This is a package of its own because the client imports no code of the server.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Literal
+
+from liftbridge.client.subscription import OnGap
+from liftbridge.client.table import Table, TableError
+from liftbridge.client.table_query import Query, Start
+from liftbridge.client.values import StopPosition
+
+__all__ = ["table", "Table", "TableError"]
+
+
+def table(
+    stream: str,
+    *,
+    source: str | os.PathLike[str],
+    partitions: Iterable[int] | None = None,
+    start: Start = "earliest",
+    stop: StopPosition = "latest",
+    subjects: Iterable[str] | None = None,
+    keys: Iterable[bytes] | None = None,
+    headers: Mapping[str, bytes | None] | None = None,
+    key: Literal["bytes", "text", "base64"] = "bytes",
+    value: Literal["bytes", "text", "base64", "json"] = "bytes",
+    schema: object = None,
+    columns: Iterable[str] | None = None,
+    flat: bool = False,
+    on_gap: OnGap | None = None,
+) -> Table:
+    """As `Client.table`, for a stream in a backup file or in the data directory of a server.
+
+    Nothing in `source` is changed or locked. An encrypted stream needs LIFTBRIDGE_ENCRYPTION_KEY.
+
+    Raises:
+        NotFoundError: the source has no such stream or partition.
+        TableError: the source cannot be read.
+        ValueError, TypeError: an argument makes no sense.
+    """
+    query = Query.of(**{name: given for name, given in locals().items() if name != "source"})
+    path = Path(source).absolute()
+    if path.is_dir():
+        from liftbridge.tables.directory import DataDirectory
+
+        return Table(query, DataDirectory(path, query))
+    from liftbridge.tables.backup import Backup
+
+    return Table(query, Backup(path, query))

@@ -1,0 +1,109 @@
+"""A file of `liftbridge backup` as the source of a table.
+
+The file has no index, so a scan reads it from the beginning until it has all its partitions.
+
+Invariant: a file that was replaced since the table was made is an error, because it has other rows.
+
+Tests: tests/tables/test_tables_files.py.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Container, Generator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+from liftbridge._table import Span, frames_of_backup
+from liftbridge.cli.backup_file import BackupFileError, check_complete, gap_text, read_blocks
+from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.subscription import logger
+from liftbridge.client.table import Piece, TableError
+from liftbridge.client.table_query import Query
+from liftbridge.client.values import Gap
+from liftbridge.proto import api_pb2, backup_pb2
+
+
+class Backup:
+    """The `Source`. Raises NotFoundError and TableError."""
+
+    def __init__(self, path: Path, query: Query) -> None:
+        self._path = path
+        self._query = query
+        self._identity: tuple[int, int, int] | None = None
+        self._partitions = query.chosen(range(self._count_partitions()))
+
+    @contextmanager
+    def _opened(self) -> Iterator[BinaryIO]:
+        path = self._path
+        try:
+            if not stat.S_ISREG(path.stat().st_mode):
+                raise TableError(f"{path} is no regular file, and each query reads it again: save it first")
+            with path.open("rb") as file:
+                found = os.fstat(file.fileno())
+                identity = found.st_ino, found.st_size, found.st_mtime_ns
+                if self._identity not in (None, identity):
+                    raise TableError(f"{path} has changed since the table was made: make the table again")
+                self._identity = identity
+                check_complete(file, str(path))
+                yield file
+        except OSError as error:
+            text = f"{path} cannot be read: {error.strerror}; name a backup file or a data directory"
+            raise TableError(text) from error
+        except BackupFileError as error:
+            raise TableError(str(error)) from error
+
+    def _count_partitions(self) -> int:
+        name, others = self._query.stream, []
+        with self._opened() as file:
+            for block in read_blocks(file, str(self._path)):
+                if block.HasField("stream"):
+                    if block.stream.name == name:
+                        return max(
+                            1, api_pb2.CreateStreamRequest.FromString(block.stream.definition).partitions
+                        )
+                    others.append(block.stream.name)
+                elif block.HasField("messages"):  # all streams come before the first message
+                    break
+        text = f"{self._path} has no stream {name!r}; it has {', '.join(others) or 'none'}"
+        raise NotFoundError(StatusCode.NOT_FOUND, text)
+
+    def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
+        query = self._query
+        spans = {
+            each: Span(query.first or 0, query.last, query.since, query.until) for each in self._partitions
+        }
+        with self._opened() as file:
+            size = os.fstat(file.fileno()).st_size
+            for block in read_blocks(file, str(self._path)):
+                frames, number = bytearray(), block.messages.partition
+                if block.messages.stream == query.stream and number in spans:
+                    frames = self._taken(block.messages, spans[number])
+                elif block.partition_end.stream == query.stream:
+                    self._note_end(block.partition_end, spans)
+                for gap in block.end.gaps:
+                    if self._concerns(gap):
+                        logger.warning("%s: %s", self._path, gap_text(gap))
+                yield Piece(number, frames, file.tell() / size)
+                if enough is not None and number in enough:
+                    spans.pop(number, None)
+                if all(span.done for span in spans.values()):
+                    return
+
+    def _taken(self, messages: backup_pb2.Messages, span: Span) -> bytearray:
+        try:
+            return span.take(frames_of_backup(messages.SerializeToString()))[0]
+        except ValueError as error:
+            where = f"offset {span.next_offset} of partition {messages.partition}"
+            raise TableError(f"{self._path} is damaged at {where}: {error}; use another copy") from None
+
+    def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, Span]) -> None:
+        """Forget a partition that is complete. Of others, the last block may tell why they are not."""
+        if end.partition in spans and spans[end.partition].next_offset >= end.next_offset:
+            del spans[end.partition]
+
+    def _concerns(self, gap: backup_pb2.Gap) -> bool:
+        ours = not gap.partitions or not set(gap.partitions).isdisjoint(self._partitions)
+        return gap.stream == self._query.stream and ours and not gap.positions

@@ -1,0 +1,125 @@
+"""The data directory of a server as the source of a table.
+
+The metadata journal tells which directory a stream has. `partition_files.py` reads the logs in it.
+
+Invariant: nothing in the data directory is changed or locked, so a server may run on it.
+
+Tests: tests/tables/test_tables_files.py.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import time
+import uuid
+from collections.abc import Container, Generator, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from liftbridge._table import Span
+from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
+from liftbridge.broker.metadata.journal_format import JournalError
+from liftbridge.broker.metadata.journal_recovery import Recovery
+from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.table import Piece, TableError
+from liftbridge.client.table_query import Query
+from liftbridge.client.values import Gap
+from liftbridge.log.errors import LogError
+from liftbridge.metadata import operations
+from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.state import ClusterState
+from liftbridge.raft import EntryKind
+from liftbridge.tables.partition_files import PartitionFiles
+
+
+class DataDirectory:
+    """The `Source`. Raises NotFoundError and TableError."""
+
+    def __init__(self, path: Path, query: Query) -> None:
+        self._query = query
+        self._now = time.time_ns()  # a message that expires later stays in the table
+        self._ranges: dict[PartitionFiles, range] = {}
+        with _explained(path):
+            directory, purged = _find(path, query.stream)
+            for number in query.chosen(purged):
+                if not (directory / str(number)).is_dir():
+                    raise TableError(
+                        f"{path} has no replica of partition {number} of stream {query.stream!r}: choose the "
+                        "partitions that it has, and read the others from the directories of other servers"
+                    )
+                files = PartitionFiles(directory / str(number), number)
+                stored = files.offsets()
+                first = max(stored.start, purged[number], query.first or 0)
+                self._ranges[files] = range(first, min(stored.stop, query.last + 1))
+
+    def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
+        query, total, before = self._query, sum(map(len, self._ranges.values())), 0
+        for files, offsets in self._ranges.items():
+            span = Span(offsets.start, offsets.stop - 1, query.since, query.until)
+            with _explained(files.directory):
+                for found in files.read(span, self._now):
+                    if isinstance(found, range):
+                        yield Gap(query.stream, files.number, found.start, found.stop)
+                    else:
+                        yield Piece(files.number, found, (before + span.next_offset - offsets.start) / total)
+                    if enough is not None and files.number in enough:
+                        break
+            before += len(offsets)
+
+
+@contextmanager
+def _explained(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        text = (
+            f"{error.filename or path} cannot be read: {error.strerror}; run this as the user of the server"
+        )
+        raise TableError(text) from error
+    except (LogError, ValueError) as error:
+        raise TableError(f"{path} cannot be read: {error}; `liftbridge log verify` checks it") from error
+
+
+def _find(path: Path, name: str) -> tuple[Path, dict[int, int]]:
+    """The directory of a stream, and for each partition the offset below which it was purged.
+
+    The name of that directory also names the stream, for a server that has lost its metadata.
+    """
+    with suppress(ValueError, FileNotFoundError):
+        directory = path / "streams" / str(uuid.UUID(name))
+        return directory, {int(each.name): 0 for each in directory.iterdir() if each.name.isdecimal()}
+    streams = _streams(path)
+    if name not in streams:
+        text = f"{path} has no stream {name!r}; it has {', '.join(sorted(streams)) or 'none'}"
+        raise NotFoundError(StatusCode.NOT_FOUND, text)
+    stream = streams[name]
+    return path / "streams" / str(stream.stream_id), {each.id: each.purged for each in stream.partitions}
+
+
+def _streams(path: Path) -> Mapping[str, Stream]:
+    """The streams in the metadata journal of a data directory."""
+    advice = "name a data directory, or give the name of a directory in its `streams` as the stream"
+    if not (path / METADATA_DIRECTORY).is_dir():
+        raise TableError(f"{path} has no directory `{METADATA_DIRECTORY}`: {advice}")
+    state = ClusterState()
+    try:
+        # Recovery repairs what a crash has left, so it gets a copy.
+        with tempfile.TemporaryDirectory() as copy:
+            for file in (path / METADATA_DIRECTORY).iterdir():
+                with suppress(FileNotFoundError, IsADirectoryError):  # a running server replaces files
+                    shutil.copyfile(file, Path(copy) / file.name)
+            journal = Recovery(Path(copy))
+            journal.run()
+        if journal.snapshot is not None:
+            state.restore(journal.snapshot.state)
+        for entry in journal.entries:
+            if entry.kind is EntryKind.COMMAND:
+                operation = operations.decode(entry.data)
+                with suppress(MetadataError):  # the server has refused it, too
+                    state.apply(entry.index, operation)
+    except (JournalError, ValueError) as error:
+        reason = str(error).replace(copy, str(path / METADATA_DIRECTORY))
+        raise TableError(f"the metadata in {path} cannot be read: {reason}; {advice}") from error
+    return state.streams

@@ -1,0 +1,154 @@
+"""Reads the log of a partition for a table, with the C core of the server and without changing a file.
+
+Opening a `Log` would recover it, and that writes. A running server may remove and replace files meanwhile, so
+they are listed again when one is gone.
+
+Invariant: offsets are left out only if compaction or expiry has removed their messages. Those that retention
+has removed are reported, and damage is an error.
+
+Tests: tests/tables/test_tables_files.py.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import uuid
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
+from liftbridge._table import Span
+from liftbridge.client.subscription import logger
+from liftbridge.client.table import TableError
+from liftbridge.client.table_query import EARLIEST
+from liftbridge.log.batch_codec import BatchCodec
+from liftbridge.log.encryption_keys import Keyring, MasterKeyError, MissingKeyError, key_of
+from liftbridge.log.errors import LogError
+from liftbridge.log.files import INDEX_SUFFIX, PIECE_BYTES
+from liftbridge.log.header import SegmentHeader
+from liftbridge.log.index import load_index, read_summary
+from liftbridge.log.segments import scan_through, scan_to
+from liftbridge.log.start_note import read_start
+
+_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
+
+
+class PartitionFiles:
+    """The segments in the directory of a partition. Methods raise OSError, LogError and TableError."""
+
+    def __init__(self, directory: Path, number: int) -> None:
+        self.directory = directory
+        self.number = number
+        self._stream_id = uuid.UUID(directory.parent.name)
+
+    def offsets(self) -> range:
+        """The offsets that the log has now."""
+        while files := self._listed():
+            last = max(files)
+            with suppress(_GoneError):
+                segment = self._open(files[last], last, None)
+                return range(self._start(files), last if segment is None else segment.next_offset)
+        raise LogError("it has no segment")
+
+    def read(self, span: Span, now: int) -> Iterator[bytearray | range]:
+        """Yield the messages of a span that have not expired at `now`, and the offsets that are gone."""
+        while not span.done:
+            files = self._listed()
+            if not files:
+                raise TableError(f"{self.directory} has no segments any more: the stream was deleted")
+            if gone := span.skip_to(self._start(files)):
+                yield gone
+            bases = sorted(files)
+            at = bisect_right(bases, span.next_offset) - 1
+            if at < 0 and not span.done:
+                raise LogError(f"the segment with offset {span.next_offset} is missing")
+            with suppress(_GoneError):
+                for base, following in zip(bases[at:], [*bases[at + 1 :], None], strict=True):
+                    if span.done:
+                        return
+                    segment = self._open(files[base], base, following)
+                    if segment is not None:
+                        yield from _read_segment(segment, span, now)
+                    if not span.done and (following is None or span.next_offset < following):
+                        raise LogError(f"its messages from offset {span.next_offset} on are missing")
+
+    def _listed(self) -> dict[int, Path]:
+        """The segments by their first offset. A `.swap` file of a compaction replaces those of its range."""
+        names = sorted(each.name for each in self.directory.iterdir() if _NAME.fullmatch(each.name))
+        files = {int(name[:20]): self.directory / name for name in names if name.endswith(".log")}
+        for path in [self.directory / name for name in names if name.endswith(".swap")]:
+            try:
+                with path.open("rb") as file:
+                    header = SegmentHeader.decode(file.read(SEGMENT_HEADER_BYTES))
+            except FileNotFoundError:
+                return self._listed()  # the compaction has ended
+            if header is None:
+                raise LogError(f"the header of {path.name} is damaged")
+            replaced = range(header.base_offset, header.end_offset)
+            files = {base: each for base, each in files.items() if base not in replaced}
+            files[header.base_offset] = path
+        return files
+
+    def _start(self, files: dict[int, Path]) -> int:
+        noted = read_start(self.directory)
+        return min(files) if noted is None else noted
+
+    def _open(self, path: Path, base: int, following: int | None) -> Segment | None:
+        """Open a segment. `following` is where the next one begins. None for a last file without content."""
+        try:
+            file = path.open("rb", buffering=0)
+        except FileNotFoundError:
+            if path.is_symlink():
+                raise
+            raise _GoneError from None
+        with file:
+            block = file.read(SEGMENT_HEADER_BYTES)
+            header = SegmentHeader.decode(block)
+            if header is None and following is None and not file.read(SEGMENT_HEADER_BYTES).strip(b"\0"):
+                return None  # the server was creating it
+            ours = self._stream_id, self.number, base
+            if header is None or (header.stream_id, header.partition, header.base_offset) != ours:
+                raise LogError(f"the header of {path.name} is damaged, or that of another segment")
+            codec = self._codec(block, path)
+            segment = Segment(os.dup(file.fileno()), path, base, end_offset=header.end_offset, codec=codec)
+        if following is None:
+            if reason := scan_through(segment, segment.size):
+                logger.warning(
+                    "%s: what follows offset %d is left out (%s). A server is writing it, or has crashed; "
+                    "`liftbridge log verify` tells whether it is damage",
+                    *(path, segment.next_offset - 1, reason),
+                )
+            return segment
+        # The index of a segment that compaction has replaced is about another file.
+        summary = None if header.end_offset >= 0 else read_summary(path.with_suffix(INDEX_SUFFIX), *ours)
+        if summary is None or summary.next_offset != following or not load_index(segment, summary):
+            scan_to(segment, segment.size, max(following, header.end_offset))
+        return segment
+
+    def _codec(self, block: bytes, path: Path) -> BatchCodec:
+        key = key_of(block, path)
+        try:
+            data_key = None if key is None else Keyring.load(os.environ).unwrap(key, path)
+        except (MasterKeyError, MissingKeyError) as error:
+            text = f"{path} is encrypted: set LIFTBRIDGE_ENCRYPTION_KEY to the key of its server"
+            raise TableError(text) from error
+        return BatchCodec(self._stream_id, self.number, data_key=data_key)
+
+
+class _GoneError(Exception):
+    """A running server has removed a file since it was listed."""
+
+
+def _read_segment(segment: Segment, span: Span, now: int) -> Iterator[bytearray]:
+    # A search for a time would pass over damage.
+    if span.since != EARLIEST and not segment.holes:
+        found = segment.offset_at_or_after(span.since)
+        span.skip_to(segment.next_offset if found < 0 else found)
+    while not span.done and span.next_offset < segment.next_offset:
+        frames, following = segment.read_frames(span.next_offset, span.last + 1, b"", PIECE_BYTES, False, now)
+        taken = span.take(frames)[0]
+        span.skip_to(following)
+        yield taken
