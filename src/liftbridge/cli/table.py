@@ -1,0 +1,294 @@
+"""`liftbridge table`: writes a stream to a Parquet, Arrow or CSV file. pyarrow, an extra, does the writing.
+
+Invariant: a file gets its name when it is complete. After an error, a pipe gets no footer, so its reader does
+not take a part for the whole.
+
+Tests: tests/cli/test_cli_table.py.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from liftbridge.bench.progress import ProgressBar
+from liftbridge.cli.deferred import lc
+from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.output import Output, counted, plain
+from liftbridge.cli.session import Parser, add_connection, completes, ending, run
+from liftbridge.cli.values import argument, check_text, raw_bytes, start_position, stop_position, whole
+from liftbridge.private_files import replacing
+
+if TYPE_CHECKING:
+    from liftbridge.client.table import Table
+
+FORMATS = {".parquet": "parquet", ".arrow": "arrow", ".feather": "arrow", ".csv": "csv"}
+_FORMS = ("bytes", "text", "base64")
+_ROW_GROUP_BYTES = 64 << 20
+
+
+def parser() -> argparse.ArgumentParser:
+    top = Parser(
+        prog="liftbridge table",
+        description="Write the messages that a stream has now to a Parquet, Arrow or CSV file.",
+        epilog="It needs pyarrow: pip install 'liftbridge[tables]'.",
+    )
+    completes(top.add_argument("stream", type=argument(check_text)), "stream")
+    to = top.add_argument(
+        "--to", metavar="FILE", required=True, help="the file to write; - for standard output"
+    )
+    completes(to, "file")
+    top.add_argument(
+        "--format", choices=("parquet", "arrow", "csv"), help="(default: by the name of the file)"
+    )
+    source = top.add_argument(
+        "--source", metavar="PATH", help="read this backup file or data directory; no server is needed"
+    )
+    completes(source, "file")
+    top.add_argument("--resume", action="store_true", help="resume partitions that are paused")
+    _add_rows(top.add_argument_group("rows", "A message is written when all of these fit."))
+    _add_columns(top.add_argument_group("columns"))
+    add_connection(top)
+    top.set_defaults(run=_run)
+    return top
+
+
+def _add_rows(group: argparse._ArgumentGroup) -> None:
+    group.add_argument(
+        "--partition",
+        "-p",
+        type=whole(0),
+        action="append",
+        metavar="N",
+        help="may be repeated (default: all)",
+    )
+    group.add_argument(
+        "--from",
+        dest="start",
+        type=argument(start_position),
+        default="earliest",
+        metavar="POSITION",
+        help="begin there: an offset, or a time such as '1h ago' (default: earliest)",
+    )
+    group.add_argument(
+        "--until",
+        dest="stop",
+        type=argument(stop_position),
+        default="latest",
+        metavar="POSITION",
+        help="end there, inclusive (default: latest)",
+    )
+    group.add_argument(
+        "--subject",
+        action="append",
+        type=argument(check_text),
+        help="this NATS subject, wildcards allowed; may be repeated: any of them",
+    )
+    group.add_argument(
+        "--key", action="append", type=raw_bytes, help="this key; may be repeated: any of them"
+    )
+    group.add_argument(
+        "--header",
+        action="append",
+        default=[],
+        type=argument(check_text),
+        metavar="NAME[=VALUE]",
+        help="it has this header; may be repeated: all of them",
+    )
+
+
+def _add_columns(group: argparse._ArgumentGroup) -> None:
+    group.add_argument("--key-as", choices=_FORMS, help="type of the keys (default: bytes, in CSV text)")
+    group.add_argument(
+        "--value-as",
+        choices=(*_FORMS, "json"),
+        help="type of the values; json gives each field a column (default: bytes, in CSV text)",
+    )
+    group.add_argument(
+        "--schema",
+        type=argument(_schema),
+        metavar="JSON",
+        help='fields of the JSON and their types, such as {"amount": "float", "tags": ["str"]}',
+    )
+    group.add_argument(
+        "--column", action="append", metavar="NAME", help="only this column; may be repeated (default: all)"
+    )
+
+
+def _schema(text: str) -> object:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f'it is no JSON ({error}); write it as \'{{"amount": "float"}}\'') from None
+
+
+def _run(options: argparse.Namespace) -> int:
+    output, made = Output(as_json=options.json), list["Table"]()
+
+    def prepare() -> None:
+        _check(options, output)
+        if options.source is not None:
+            from liftbridge.tables import table
+
+            with _wrong_arguments():
+                made.append(table(options.stream, source=options.source, **_arguments(options)))
+
+    async def ask(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+        with _wrong_arguments():
+            made.append(await client.table(options.stream, resume=options.resume, **_arguments(options)))
+
+    with _warnings_as_notes(output):
+        status = ending(options, prepare)
+        if status == Exit.OK and not made:
+            status = run(options, ask)
+        return status or ending(options, lambda: _write(options, made[0], output))
+
+
+def _check(options: argparse.Namespace, output: Output) -> None:
+    """Choose the format, and refuse what cannot work before anything is read."""
+    options.format = options.format or FORMATS.get(Path(options.to).suffix.lower())
+    if options.format is None:
+        text = f"{options.to} does not end in .parquet, .arrow or .csv: rename it, or give --format"
+        raise CommandError(text, Exit.USAGE)
+    if options.format == "csv" and "bytes" in (options.key_as, options.value_as):
+        raise CommandError("CSV cannot have bytes: choose text or base64", Exit.USAGE)
+    if options.to == "-" and output.terminal and options.format != "csv":
+        raise CommandError(f"{options.format} is no text for a terminal: name a file with --to", Exit.USAGE)
+    if options.source is not None and os.path.realpath(options.source) == os.path.realpath(options.to):
+        raise CommandError("--to would replace --source: name another file", Exit.USAGE)
+    try:
+        import pyarrow  # noqa: F401
+    except ImportError as error:
+        text = f"this command needs pyarrow ({error}): pip install 'liftbridge[tables]'"
+        raise CommandError(text) from None
+
+
+def _arguments(options: argparse.Namespace) -> dict[str, Any]:
+    """Those of `Client.table`."""
+    flat = options.format == "csv"
+    form = "text" if flat else "bytes"
+    headers: dict[str, bytes | None] = {}
+    for name, sign, text in (each.partition("=") for each in options.header):
+        if sign and headers.get(name) not in (None, raw_bytes(text)):
+            raise CommandError(f"--header {name}: no message has two values for it; give one", Exit.USAGE)
+        headers[name] = raw_bytes(text) if sign else headers.get(name)
+    return {
+        "partitions": options.partition,
+        "start": options.start,
+        "stop": options.stop,
+        "subjects": options.subject,
+        "keys": options.key,
+        "headers": headers,
+        "key": options.key_as or form,
+        "value": options.value_as or (form if options.schema is None else "json"),
+        "schema": options.schema,
+        "columns": options.column,
+        "flat": flat,
+    }
+
+
+@contextmanager
+def _wrong_arguments() -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, TypeError) as error:
+        raise CommandError(str(error), Exit.USAGE) from error
+
+
+@contextmanager
+def _warnings_as_notes(output: Output) -> Iterator[None]:
+    import logging
+
+    class Notes(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if sys.stderr.isatty():
+                sys.stderr.write("\r\x1b[K")  # remove the progress bar
+            output.note(record.getMessage())
+
+    logger, handler = logging.getLogger("liftbridge.client"), Notes(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+
+
+def _write(options: argparse.Namespace, table: Table, output: Output) -> None:
+    progress = ProgressBar(100, plain(options.stream), tell=lambda done, _: output.note(f"{done} % are done"))
+    table.on_progress = lambda share: progress.update(int(100 * share))
+    try:
+        with progress, _opened(options.to) as file:
+            rows = _write_rows(table, file, options.format)
+    except OSError as error:
+        if table.error is not None:  # pyarrow has only its text
+            raise table.error from None
+        if isinstance(error, BrokenPipeError):
+            raise
+        raise CommandError(f"{options.to} was not written: {error.strerror or error}") from error
+    if options.to != "-":
+        output.result(
+            f"{counted(rows, 'row')} of stream {plain(options.stream)} written to {plain(options.to)}",
+            {
+                "file": options.to,
+                "rows": rows,
+                "columns": table.columns,
+                "misfits": table.misfits,
+                "missing": table.missing,
+            },
+        )
+
+
+@contextmanager
+def _opened(name: str) -> Iterator[BinaryIO]:
+    path = Path(name)
+    if name == "-":
+        with os.fdopen(os.dup(1), "wb") as file:
+            yield file
+    elif path.exists() and not path.is_file():  # a file with its name would replace a pipe or a device
+        with path.open("wb") as file:
+            yield file
+    else:
+        with replacing(Path(os.path.realpath(path))) as replacement:
+            yield replacement
+
+
+def _write_rows(table: Table, file: BinaryIO, form: str) -> int:
+    """Write all rows, and return their number."""
+    import pyarrow as pa
+    from pyarrow import csv, parquet
+
+    with pa.RecordBatchReader.from_stream(table) as batches:
+        if form == "parquet":
+            writer = parquet.ParquetWriter(file, batches.schema, compression="zstd")
+        else:
+            writer = (csv.CSVWriter if form == "csv" else pa.ipc.new_file)(file, batches.schema)
+        rows = 0
+        with writer:
+            try:
+                for group in _groups(batches, _ROW_GROUP_BYTES if form == "parquet" else 0):
+                    writer.write_table(pa.Table.from_batches(group))
+                    rows += sum(map(len, group))
+            except BaseException:
+                with Path(os.devnull).open("wb") as nowhere:  # for the footer
+                    os.dup2(nowhere.fileno(), file.fileno())
+                raise
+    return rows
+
+
+def _groups(batches: Any, size: int) -> Iterator[list[Any]]:
+    """Batches that have about so many bytes together. Readers of Parquet are slow with small row groups."""
+    group, collected = [], 0
+    for batch in batches:
+        group.append(batch)
+        collected += batch.nbytes
+        if collected >= size:
+            yield group
+            group, collected = [], 0
+    if group:
+        yield group
