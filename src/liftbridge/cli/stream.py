@@ -1,6 +1,6 @@
 """`liftbridge stream`: creates, lists, deletes, pauses and resumes streams, and makes them readonly.
 
-`stream_info.py` shows a stream, and `stream_changes.py` edits and purges one.
+`stream_info.py` shows a stream, `stream_changes.py` edits and purges one, and `stream_copy.py` copies one.
 
 The API has no call that resumes a partition. But a subscription can request it, without writing to the log.
 So `resume` opens a subscription at the end of the partition, and closes it when it is active.
@@ -36,6 +36,7 @@ from liftbridge.cli.stream_contents import (
     problem_of,
     state_of,
 )
+from liftbridge.cli.stream_copy import add_copy
 from liftbridge.cli.stream_info import show
 from liftbridge.cli.stream_settings import CREATABLE, add_settings
 from liftbridge.cli.values import whole
@@ -66,6 +67,8 @@ def parser() -> argparse.ArgumentParser:
     add_purge(clear)
     clear.set_defaults(run=purge_command)
     add_connection(clear)
+
+    add_copy(actions.add_parser("copy", help="copy a stream with its offsets, also to another cluster"))
 
     delete = actions.add_parser("delete", help="delete a stream and its messages")
     _add_name(delete)

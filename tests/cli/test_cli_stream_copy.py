@@ -1,0 +1,93 @@
+"""`liftbridge stream copy` makes a whole copy or none."""
+
+import pytest
+from calls import fresh
+from cli_support import CONFIG, NOBODY, cli
+from harness import Server
+
+from liftbridge.client import Outgoing, sync
+from liftbridge.proto import api_pb2
+
+
+@pytest.fixture(scope="module")
+def client(shared):
+    with sync.connect(shared.address) as connected:
+        yield connected
+
+
+@pytest.fixture(scope="module")
+def other(tmp_path_factory):
+    """Another cluster, which takes small requests only."""
+    with Server(tmp_path_factory.mktemp("other"), {**CONFIG, "limits.request.max.bytes": 200_000}) as running:
+        yield running
+
+
+@pytest.fixture
+def orders(client):
+    """Two partitions that begin at offset 2, and a cursor."""
+    client.create_stream(name := fresh(), fresh(), partitions=2, compression="zstd")
+    with client.publisher(name) as publisher:
+        publisher.send_batch(Outgoing(b"%d" % each, b"k", {"h": b"1"}, each % 2) for each in range(10))
+    client.cluster.purge_stream(name, before_offset=2)
+    client.set_cursor("billing", name, 1, 3)
+    return name
+
+
+def messages(client, name):
+    with client.subscribe(name, all_partitions=True, start="earliest", stop="latest") as found:
+        return sorted(
+            (each._replace(stream="") for each in found), key=lambda each: (each.partition, each.offset)
+        )
+
+
+def test_copy_has_messages_settings_and_positions(shared, client, orders):
+    copy = fresh()
+    (result,) = cli(shared, "stream", "copy", orders, copy, "--json").documents
+    assert result == {"stream": orders, "copy": copy, "messages": 6}
+    assert messages(client, copy) == messages(client, orders)
+    assert client.fetch_cursor("billing", copy, 1) == 3
+    assert client.cluster.streams([copy])[copy].settings.compression == "zstd"
+    assert client.publish(copy, b"only in the copy").offset == 5
+    assert len(messages(client, orders)) == 6
+
+
+def test_copy_in_another_cluster(shared, client, other, orders, tmp_path):
+    cli(None, "context", "save", "staging", "--server", other.address, home=tmp_path)
+    cli(
+        shared,
+        "stream",
+        "copy",
+        orders,
+        orders,
+        "--to-context",
+        "staging",
+        "--without-positions",
+        home=tmp_path,
+    )
+    with sync.connect(other.address) as there:
+        assert messages(there, orders) == messages(client, orders)
+        assert there.stream(orders).subject == client.stream(orders).subject
+        assert there.fetch_cursor("billing", orders, 1) == -1
+
+
+def test_copy_that_fails_is_deleted(shared, client, other, orders):
+    client.publish(orders, bytes(300_000), partition=1)
+    done = cli(shared, "stream", "copy", orders, orders, "--to-server", other.address, status=1)
+    assert f"the copy has failed; stream {orders} is deleted again" in done.err
+    with sync.connect(other.address) as there:
+        assert orders not in there.metadata().streams
+
+
+def test_mistakes_are_explained(shared, client, orders):
+    assert "there is a stream" in cli(shared, "stream", "copy", orders, orders, status=4).err
+    assert "no stream" in cli(shared, "stream", "copy", fresh(), fresh(), status=3).err
+    assert "belongs to the servers" in cli(shared, "stream", "copy", "__cursors", fresh(), status=2).err
+    assert NOBODY in cli(shared, "stream", "copy", orders, "a", "--to-server", NOBODY, status=5).err
+
+
+def test_unfinished_stream_is_not_replaced_by_its_own_copy(shared, client):
+    definition = api_pb2.CreateStreamRequest(name=(name := fresh()), subject=name)
+    client.cluster.begin_restore(definition.SerializeToString(), restore_id=bytes(range(16)))
+    cli(shared, "stream", "copy", name, name, "--to-server", shared.address, status=4)
+    assert name in client.metadata().streams
+    client.delete_stream(name)
