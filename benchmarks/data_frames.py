@@ -5,7 +5,7 @@ in a process of its own, and its result is checked. The time includes connecting
 importing the library. The server is one of its own, and has the stream in the page cache. The script needs
 the group `test` of pyproject.toml.
 
-    python benchmarks/data_frames.py [--rows 10000000] [--partitions 4] [--repeat 3] [--data-dir .]
+    python benchmarks/data_frames.py [--rows 10000000] [--partitions 4] [--repeat 3] [--kafka-jars DIR]
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from concurrent.futures import ProcessPoolExecutor
 from importlib import import_module
 from pathlib import Path
 
+import data_frames_kafka as kafka
 import trio
 from tables import Spent, machine_line, spread, table
 
@@ -43,12 +44,17 @@ VALUE = b'{"id": %d, "customer": "customer-%d", "amount": %d.25, "paid": true, "
 Sums = dict[bytes, float]
 
 
+@functools.cache
+def orders(rows: int) -> list[tuple[bytes, bytes]]:
+    """Keys and values."""
+    return [(KEYS[row % len(KEYS)], VALUE % (row * 997, row, row % 100)) for row in range(rows)]
+
+
 def commands(subject: str, rows: int) -> bytes:
     """What publishes so many orders to NATS."""
     parts = []
-    for row in range(rows):
-        order = api_pb2.Message(key=KEYS[row % len(KEYS)], value=VALUE % (row * 997, row, row % 100))
-        payload = ENVELOPE + order.SerializeToString()
+    for key, value in orders(rows):
+        payload = ENVELOPE + api_pb2.Message(key=key, value=value).SerializeToString()
         parts.append(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
     return b"".join(parts)
 
@@ -72,37 +78,41 @@ def fill(server: ServerUnderTest, address: str, rows: int, partitions: int) -> N
                 progress.update(first)
 
 
-def with_polars(client: sync.Client, **arguments: object) -> Sums:
+def with_polars(address: str, columns: list[str] | None = None) -> Sums:
     import polars
 
-    frame = polars.DataFrame(client.table(STREAM, value="json", **arguments))
+    with sync.connect(address) as client:
+        frame = polars.DataFrame(client.table(STREAM, value="json", columns=columns))
     return dict(frame.group_by("key").agg(polars.sum("amount")).rows())
 
 
-def with_duckdb(client: sync.Client, **arguments: object) -> Sums:
+def with_duckdb(address: str, columns: list[str] | None = None) -> Sums:
     import duckdb
 
-    duckdb.register("orders", client.table(STREAM, value="json", **arguments))
+    with sync.connect(address) as client:
+        duckdb.register("orders", client.table(STREAM, value="json", columns=columns))
     return dict(duckdb.sql("select key, sum(amount) from orders group by key").fetchall())
 
 
-def with_loop(client: sync.Client) -> Sums:
+def with_loop(address: str) -> Sums:
     sums: Counter[bytes] = Counter()
-    with client.subscribe(STREAM, all_partitions=True, start="earliest", stop="latest") as messages:
-        while batch := messages.batch():
-            for message in batch:
-                sums[message.key] += json.loads(message.value)["amount"]
+    with sync.connect(address) as client:
+        with client.subscribe(STREAM, all_partitions=True, start="earliest", stop="latest") as messages:
+            while batch := messages.batch():
+                for message in batch:
+                    sums[message.key] += json.loads(message.value)["amount"]
     return sums
 
 
-TWO = {"columns": ["key", "amount"]}
-# The library, the function, and its arguments.
-READERS: dict[str, tuple[str, Callable[..., Sums], dict[str, list[str]]]] = {
-    "Polars, all 11 columns": ("polars", with_polars, {}),
-    "Polars, 2 columns": ("polars", with_polars, TWO),
-    "DuckDB, all 11 columns": ("duckdb", with_duckdb, {}),
-    "DuckDB, 2 columns": ("duckdb", with_duckdb, TWO),
-    "Python loop": ("json", with_loop, {}),
+# The libraries, and the function.
+READERS: dict[str, tuple[str, Callable[[str], Sums]]] = {
+    "Polars, all 11 columns": ("polars", with_polars),
+    "Polars, 2 columns": ("polars", functools.partial(with_polars, columns=["key", "amount"])),
+    "DuckDB, all 11 columns": ("duckdb", with_duckdb),
+    "DuckDB, 2 columns": ("duckdb", functools.partial(with_duckdb, columns=["key", "amount"])),
+    "Python loop": ("json", with_loop),
+    "Kafka: Polars, 2 columns": ("confluent_kafka polars", kafka.with_polars),
+    "Kafka: Python loop": ("confluent_kafka", kafka.with_loop),
 }
 
 
@@ -114,26 +124,26 @@ def peak_mib() -> float:
 
 
 def read(reader: str, address: str) -> tuple[Sums, Spent, float]:
-    library, function, arguments = READERS[reader]
-    import_module(library)
-    with Spent() as spent, sync.connect(address) as client:
-        sums = function(client, **arguments)
+    libraries, function = READERS[reader]
+    for library in libraries.split():
+        import_module(library)
+    with Spent() as spent:
+        sums = function(address)
     return sums, spent, peak_mib()
 
 
-def measure(server: ServerUnderTest, options: argparse.Namespace) -> Iterator[list[str]]:
-    host, port = server.grpc
-    address = f"{host}:{port}"
-    fill(server, address, options.rows, options.partitions)
+def measure(
+    address: str, pid: int | None, options: argparse.Namespace, *, of_kafka: bool
+) -> Iterator[list[str]]:
     expected: Counter[bytes] = Counter()
     for row in range(100):  # keys and amounts repeat after so many rows
         expected[KEYS[row % len(KEYS)]] += (row + 0.25) * len(range(row, options.rows, 100))
     for reader in READERS:
-        if options.only not in reader:
+        if options.only not in reader or reader.startswith("Kafka") != of_kafka:
             continue
         rates, costs, server_costs, peaks = [], [], [], []
-        for _ in range(1 if reader == "Python loop" else options.repeat):
-            cpu = CpuMeter(server.pids)
+        for _ in range(1 if reader.endswith("loop") else options.repeat):
+            cpu = CpuMeter({"server": pid})
             with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
                 sums, spent, peak = process.submit(read, reader, address).result()
             if Counter(sums) != expected:
@@ -145,10 +155,25 @@ def measure(server: ServerUnderTest, options: argparse.Namespace) -> Iterator[li
         yield [reader, spread(rates, 0), spread(peaks, 0), spread(costs, 2), spread(server_costs, 2)]
 
 
+def measure_ours(server: ServerUnderTest, options: argparse.Namespace) -> list[list[str]]:
+    host, port = server.grpc
+    fill(server, f"{host}:{port}", options.rows, options.partitions)
+    return list(measure(f"{host}:{port}", server.pid, options, of_kafka=False))
+
+
+def measure_kafka(options: argparse.Namespace) -> list[list[str]]:
+    with kafka.broker(options.kafka_jars, options.data_dir, options.partitions) as (address, pid):
+        batches = (orders(min(BATCH, options.rows - first)) for first in range(0, options.rows, BATCH))
+        kafka.fill(address, options.partitions, batches)
+        return list(measure(address, pid, options, of_kafka=True))
+
+
 async def main(options: argparse.Namespace) -> None:
     print(machine_line(machine.describe()), flush=True)
     async with own_server("never", options.data_dir) as server:
-        rows = await trio.to_thread.run_sync(list, measure(server, options))
+        rows = await trio.to_thread.run_sync(measure_ours, server, options)
+    if options.kafka_jars is not None:
+        rows += await trio.to_thread.run_sync(measure_kafka, options)
     print(f"### {options.rows:,} rows of JSON in {options.partitions} partitions\n")
     print(table(["", "rows/s", "peak MiB", "client CPU us/row", "server CPU us/row"], rows))
 
@@ -159,7 +184,10 @@ if __name__ == "__main__":
     )
     parser.add_argument("--rows", type=int, default=10_000_000)
     parser.add_argument("--partitions", type=int, default=4)
-    parser.add_argument("--repeat", type=int, default=3, help="runs of each reader but the slow loop (3)")
+    parser.add_argument("--repeat", type=int, default=3, help="runs of each reader but the slow loops (3)")
     parser.add_argument("--only", default="", metavar="TEXT", help="the readers that have it in their name")
+    parser.add_argument(
+        "--kafka-jars", type=Path, metavar="DIR", help="compare with Kafka (data_frames_kafka.py)"
+    )
     parser.add_argument("--data-dir", type=Path, default=Path())
     trio.run(main, parser.parse_args())

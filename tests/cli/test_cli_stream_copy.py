@@ -70,6 +70,12 @@ def test_copy_in_another_cluster(shared, client, other, orders, tmp_path):
         assert there.fetch_cursor("billing", orders, 1) == -1
 
 
+def test_other_cluster_gets_no_settings_of_the_source(shared, other, orders):
+    """With this variable, a connection without the flag would fail."""
+    command = "stream", "copy", orders, orders, "--no-tls", "--to-server", other.address
+    assert "6 messages" in cli(shared, *command, LIFTBRIDGE_CLIENT_TLS="true").out
+
+
 def test_copy_that_fails_is_deleted(shared, client, other, orders):
     client.publish(orders, bytes(300_000), partition=1)
     done = cli(shared, "stream", "copy", orders, orders, "--to-server", other.address, status=1)

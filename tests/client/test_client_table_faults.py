@@ -185,7 +185,10 @@ rows = connect(sys.argv[1], options=Options(retry_timeout=1e6)).table(sys.argv[2
     [
         "polars.DataFrame(rows)",
         "pyarrow.table(rows)",
-        "duckdb.sql('select count(*) from rows').fetchall()",
+        pytest.param(
+            "duckdb.sql('select count(*) from rows').fetchall()",
+            marks=pytest.mark.skipif(duckdb.__version__.startswith("1."), reason="it waits for the next row"),
+        ),
     ],
 )
 def test_ctrl_c_ends_a_query_that_waits_for_a_server(server, large, query):

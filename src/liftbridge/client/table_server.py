@@ -7,7 +7,7 @@ Invariants:
 
 - A table has committed messages only, so no change of leaders changes its rows.
 - After a fault, a partition continues at the next offset, for up to `Options.retry_timeout`.
-- A scan reads ahead about two windows of HTTP/2 for each of up to `AT_ONCE` partitions.
+- A scan reads ahead up to three windows of HTTP/2 for each of up to `AT_ONCE` partitions.
 - A stream that was created again, or a log that has lost messages, is an error. The server would wait for
   the missing offsets for ever.
 
