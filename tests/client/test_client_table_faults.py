@@ -222,6 +222,22 @@ except KeyboardInterrupt:
                 program.kill()
 
 
+def test_ctrl_c_ends_other_waits_of_the_client_although_polars_is_imported(server, large):
+    """Its handler makes the system restart a wait that has no time-out."""
+    code = """
+import os, signal, sys, threading, polars
+from liftbridge.client.sync import connect
+with connect(sys.argv[1]) as client, client.subscribe(sys.argv[2]) as messages:
+    try:
+        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+        next(messages)
+    except KeyboardInterrupt:
+        print("interrupted")
+"""
+    command = [sys.executable, "-c", code, server.address, large]
+    assert subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT).stdout == "interrupted\n"
+
+
 def test_python_ends_cleanly_with_queries_that_are_not_finished(server, large):
     code = f"""{PROGRAM}
 reader = pyarrow.RecordBatchReader.from_stream(rows)

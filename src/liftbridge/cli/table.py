@@ -258,26 +258,46 @@ def _opened(name: str) -> Iterator[BinaryIO]:
             yield replacement
 
 
+class _Gate:
+    """A file that drops what is written outside of `passing`. After an error, pyarrow would add a footer."""
+
+    closed = False
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._passing = False
+
+    @contextmanager
+    def passing(self) -> Iterator[None]:
+        try:
+            self._passing = True
+            yield
+        finally:
+            self._passing = False
+
+    def write(self, data: bytes) -> None:
+        if self._passing:
+            self._file.write(data)
+
+
 def _write_rows(table: Table, file: BinaryIO, form: str) -> int:
     """Write all rows, and return their number."""
     import pyarrow as pa
     from pyarrow import csv, parquet
 
+    gate, rows = _Gate(file), 0
     with pa.RecordBatchReader.from_stream(table) as batches:
-        if form == "parquet":
-            writer = parquet.ParquetWriter(file, batches.schema, compression="zstd")
-        else:
-            writer = (csv.CSVWriter if form == "csv" else pa.ipc.new_file)(file, batches.schema)
-        rows = 0
-        with writer:
-            try:
-                for group in _groups(batches, _ROW_GROUP_BYTES if form == "parquet" else 0):
-                    writer.write_table(pa.Table.from_batches(group))
-                    rows += sum(map(len, group))
-            except BaseException:
-                with Path(os.devnull).open("wb") as nowhere:  # for the footer
-                    os.dup2(nowhere.fileno(), file.fileno())
-                raise
+        with gate.passing():
+            if form == "parquet":
+                writer = parquet.ParquetWriter(gate, batches.schema, compression="zstd")
+            else:
+                writer = (csv.CSVWriter if form == "csv" else pa.ipc.new_file)(gate, batches.schema)
+        for group in _groups(batches, _ROW_GROUP_BYTES if form == "parquet" else 0):
+            with gate.passing():
+                writer.write_table(pa.Table.from_batches(group))
+            rows += sum(map(len, group))
+        with gate.passing():
+            writer.close()
     return rows
 
 
