@@ -19,7 +19,7 @@ FLAGS = ["-O3", "-g0", "-UNDEBUG", "-fno-strict-aliasing", "-Wall", "-Wno-unused
 if os.environ.get("LIFTBRIDGE_SANITIZE"):
     FLAGS = ["-O1", "-g", "-UNDEBUG", f"-fsanitize={os.environ['LIFTBRIDGE_SANITIZE']}"]
 
-NAMES = ["_log", "_wire", "bench._load"]
+NAMES = ["_log", "_wire", "_table", "bench._load"]
 # For `make test-the-tests`, which builds again and again: "all" or one extension, soon rather than fast.
 if only := os.environ.get("LIFTBRIDGE_QUICK_BUILD"):
     FLAGS[0] = "-O1"

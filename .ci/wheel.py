@@ -39,6 +39,7 @@ IN_SDIST = (
 IN_WHEEL = (
     r"liftbridge/_log\..*\.so",
     r"liftbridge/_wire\..*\.so",
+    r"liftbridge/_table\..*\.so",
     r"liftbridge/bench/_load\..*\.so",
     r"liftbridge/_log\.pyi",
     r"liftbridge/_log\.pxd",

@@ -108,6 +108,7 @@ COMMANDS = {
     "publish": "publish messages: one, or the lines of a file",
     "subscribe": "print the messages of a stream",
     "get": "print the newest message of a key or subject",
+    "table": "write a stream to a Parquet, Arrow or CSV file",
     "cursor": "read and set stored positions",
     "group": "look at consumer groups and their lag",
     "backup": "write streams to a file, with the positions of consumers and groups",

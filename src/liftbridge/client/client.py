@@ -41,6 +41,7 @@ from liftbridge.client.publish_call import choose_partition, publish_one, refusa
 from liftbridge.client.publishing import Publisher
 from liftbridge.client.routing import CURSORS, Router, open_router
 from liftbridge.client.subscription import OnGap, Subscription, Wanted, leader_info
+from liftbridge.client.table_call import TableCall
 from liftbridge.client.values import (
     Ack,
     AckPolicy,
@@ -61,7 +62,7 @@ from liftbridge.stream_settings import SETTINGS
 CREATED = "liftbridge-stream-created"
 
 
-class Client:
+class Client(TableCall):
     """A client; made by `connect`. Every method may be used by many tasks at a time.
 
     Every call ends by its `timeout` in seconds, `Options.timeout` if there is none. All raise

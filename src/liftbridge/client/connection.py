@@ -281,6 +281,21 @@ class Call:
             finally:
                 self._needed, self._arrived = 0, None
 
+    async def receive_bytes(self, least: int = 1) -> bytearray:
+        """As `receive`, for C code that finds the messages: all bytes, when there are `least` or the end."""
+        while len(self._inbound) < least and not self._finished:
+            self._give_back_ahead()
+            self._needed, self._arrived = least, anyio.Event()
+            try:
+                await self._arrived.wait()
+            finally:
+                self._needed, self._arrived = 0, None
+        if not self._inbound and self._error is not None:
+            raise self._error
+        received, self._inbound = self._inbound, bytearray()
+        self._consume(len(received))
+        return received
+
     def _whole_messages(self) -> tuple[list[bytes], int, int]:
         """The next whole messages, the bytes they take, and how many bytes have to be there for the one after
         them, 0 if it cannot be taken."""

@@ -361,6 +361,7 @@ class Client(_Facade[client.Client]):
     consumer = _making(
         client.Client.consumer, lambda loop, block: _Block(loop, block, Consumer), "Block[Consumer]"
     )
+    table = _blocking(client.Client.table)
     set_cursor = _blocking(client.Client.set_cursor)
     fetch_cursor = _blocking(client.Client.fetch_cursor)
 

@@ -29,6 +29,7 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
+from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from functools import partial
@@ -73,6 +74,10 @@ class EventLoop:
         call = _Call(partial(function, *args, **kwargs))
         try:
             worker.begin(call)
+            # Importing Polars makes the system restart a wait without a time-out after Ctrl-C.
+            while not call.answer.done():
+                with contextlib.suppress(FutureTimeoutError):
+                    call.answer.exception(1.0)
             return call.answer.result()
         except CancelledError:
             raise ClientClosedError("the client was closed during the call") from None
