@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
 
 import trio
 from peers_support import KEY, STREAM, Net, Node, fetch, net, own, wait_idle
 
 from liftbridge._log import BatchBuilder
-from liftbridge.broker.peers import FollowLink
+from liftbridge.broker.peers import FollowLink, link_limits
+from liftbridge.broker.replication import followers
 from liftbridge.broker.replication.replicator import Replicator
 from liftbridge.log import Log, LogOptions
 from liftbridge.metadata.model import Guarantees, Partition
@@ -37,10 +39,10 @@ class Led:
         self.role = SimpleNamespace(acks_wait=False, advanced=lambda: None)
 
 
-def one_record() -> BatchBuilder:
+def one_record(value: bytes = b"1") -> BatchBuilder:
     """A batch to append."""
     builder = BatchBuilder()
-    builder.add_record(value=b"1", timestamp=1, subject=b"s", reply=b"", key=None, headers=b"")
+    builder.add_record(value=value, timestamp=1, subject=b"s", reply=b"", key=None, headers=b"")
     return builder
 
 
@@ -156,6 +158,75 @@ async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tm
                 link.dealt_with(len(payload))
                 if where == KEY and isinstance(message, Data) and message.high_watermark == 0:
                     return
+
+
+async def test_high_watermark_goes_with_the_next_batch_and_the_last_one_alone(tmp_path, monkeypatch):
+    """A message of its own for each would double the work of both ends."""
+    monkeypatch.setattr(followers, "COMMIT_SECONDS", 3600.0)
+    async with replicating() as (replicator, link):
+        led = Led(tmp_path, 0, "s1")
+        leading = replicator.lead(led)
+        link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH))
+        await answered(link, KEY)
+        come: list[Data] = []
+
+        async def replicate(offset: int) -> None:
+            with replicator._peers.turn:
+                led.log.writer.append(one_record(), EPOCH)
+                leading.appended(100)
+            while not (come and come[-1].batches and come[-1].batches[0].first == offset):
+                come.extend(message for _, message, _ in await link.receive())
+            link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH, next_offset=offset + 1))
+            while leading.high_watermark < offset:
+                await trio.sleep(0)
+
+        for offset in range(5):
+            await replicate(offset)
+        told = [(len(data.batches), data.high_watermark) for data in come]
+        assert told[-5:] == [(0, 0), (1, 0), (1, 1), (1, 2), (1, 3)], "only the first is told at once"
+
+        monkeypatch.undo()
+        monkeypatch.setattr(replicator._led, "_committed_sent", math.inf)  # none is told at once
+        await replicate(5)
+        assert [(data.batches, data.high_watermark) for _, data, _ in await link.receive()] == [((), 5)]
+
+
+async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery):
+    """Alone in a turn, several in a turn, outside of turns, and too large for a turn. Their size is above the
+    credit, and above the windows of HTTP/2."""
+    async with replicating() as (replicator, link):
+        led = Led(tmp_path, 0, "s1")
+        leading = replicator.lead(led)
+        link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH))
+        await answered(link, KEY)
+        payloads, alone = [], []
+
+        def on_batch(key, data, payload):
+            payloads.append(payload)
+            alone.append(len(payload))
+
+        async def receive():
+            while True:
+                for _, _, payload in await link.receive():
+                    payloads.append(payload)
+                    link.dealt_with(len(payload))
+
+        link.on_batch = on_batch
+        nursery.start_soon(receive)
+        active = led.log.segments.active
+        start = active.end
+        for number in range(800):
+            with nullcontext() if number % 50 == 7 else replicator._peers.turn:
+                for _ in range(1 + (number % 50 == 9)):
+                    builder = one_record(bytes(40_000 if number % 50 == 11 else 14_000))
+                    led.log.writer.append(builder, EPOCH)
+                    leading.appended(builder.size)
+            while number % 50 > 20 and sum(map(len, payloads)) < active.end - start:
+                await trio.sleep(0)
+        assert b"".join(payloads) == active.read(start, active.end - start)
+        assert sum(alone) > 4 * link_limits.MIB
+        assert active.end - start > link_limits.WINDOW
+        nursery.cancel_scope.cancel()
 
 
 async def answered(link: FollowLink, key: tuple[uuid.UUID, int]) -> dict[tuple[uuid.UUID, int], object]:
