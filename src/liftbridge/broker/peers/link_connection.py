@@ -1,8 +1,8 @@
 """The connection that this server opens to another: that of a client, with reads and writes in turns.
 
 What a read causes is handled and sent in the turn of that read, as on the sockets of clients and NATS
-(docs/fast-path.md). The tasks of the client's connection do the rest: they read and write through TLS, and
-send what the socket does not take at once.
+(docs/fast-path.md), also with TLS (`link_tls.py`). The writer task of the client's connection sends what the
+socket does not take at once.
 
 Mostly a read brings one DATA frame with a batch and its description. `LinkCall` takes these two messages
 from the frame, without the buffers that other frames need.
@@ -15,6 +15,7 @@ Tests: tests/broker/peers/test_peers_data.py.
 from __future__ import annotations
 
 import os
+import ssl
 import struct
 from collections.abc import Callable, Mapping
 
@@ -26,9 +27,12 @@ from liftbridge import http2
 from liftbridge._wire import Outgoing
 from liftbridge.client.connection import NO_METADATA, Call, Connection
 from liftbridge.client.options import Options
+from liftbridge.client.socket_errors import words
 from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.poller import read_ready
 from liftbridge.sockets import Turn
+
+from .link_tls import LinkTls, take_over
 
 _READ_SIZE = 64 * 1024
 _FULL_READ_SIZE = 256 * 1024  # after a read that was full
@@ -90,7 +94,7 @@ class LinkCall(Call):
             return False
         self.send_window -= size
         connection.send_window -= size
-        connection.writer.write(_DATA_HEADER.pack(size << 8 | http2.DATA, 0, self.id) + data)
+        connection.write(_DATA_HEADER.pack(size << 8 | http2.DATA, 0, self.id) + data)
         return True
 
 
@@ -100,14 +104,17 @@ class LinkConnection(Connection):
     def __init__(
         self, transport: anyio.abc.ByteStream, address: str, scheme: str, options: Options, turn: Turn
     ) -> None:
+        self._tls = take_over(transport)
+        if self._tls is not None:
+            transport = self._tls.transport
         super().__init__(transport, address, scheme, options)
         self._turn = turn
-        self._fd = -1  # with TLS
+        self._fd = -1  # if anyio does TLS
         if isinstance(transport, anyio.abc.SocketStream):
             self._fd = transport.extra(anyio.abc.SocketAttribute.raw_socket).fileno()  # noqa: S610  # not Django
         self._read_size = _READ_SIZE
-        self.writer = _Writer(turn, super().write)
-        self.writer.begin(self._fd)
+        self._writer = _Writer(turn, super().write)
+        self._writer.begin(self._fd)
         self._call: LinkCall | None = None
         self._now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
 
@@ -139,21 +146,32 @@ class LinkConnection(Connection):
 
     def write(self, frames: bytes) -> None:
         """Append complete frames to what is sent."""
-        self.writer.write(frames)
+        if self._tls is not None:
+            try:
+                frames = self._tls.encrypt(frames)
+            except ssl.SSLError as error:
+                self.close(words(error))
+                return
+        if frames:
+            self._writer.write(frames)
 
     def send_room(self) -> int:
         """How many bytes of DATA may be written now."""
-        return min(self.send_window, self.options.write_buffer - self.writer.size)
+        return min(self.send_window, self.options.write_buffer - self._writer.size)
 
     def _note_sent(self, size: int) -> None:
-        self.writer.queued -= size
+        self._writer.queued -= size
         super()._note_sent(size)
 
     def close(self, reason: str) -> None:
         super().close(reason)
-        self.writer.end()
+        self._writer.end()
 
     async def _receive(self) -> None:
+        if self._tls is not None:
+            with self._turn:
+                if not self._take_encrypted(self._tls, b""):  # what has come with the handshake
+                    return
         if self._fd >= 0:
             await read_ready(self._fd, self._on_readable, self._turn)
             return
@@ -169,6 +187,15 @@ class LinkConnection(Connection):
         except BlockingIOError:
             return True
         self._read_size = _FULL_READ_SIZE if len(received) == self._read_size else _READ_SIZE
-        if received:
-            self._take(received)
-        return bool(received)
+        if not received:
+            return False
+        if self._tls is not None:
+            return self._take_encrypted(self._tls, received)
+        self._take(received)
+        return True
+
+    def _take_encrypted(self, tls: LinkTls, received: bytes) -> bool:
+        """Returns whether the session continues."""
+        if plain := tls.decrypt(received):
+            self._take(plain)
+        return not tls.ended
