@@ -54,6 +54,7 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 # grpc-go closes connections that get more than two PINGs in shorter intervals than five minutes.
 _POLITE_INTERVAL = 310.0
 _LATE = 0.5  # seconds by which a task wakes up late when the program blocks the event loop
+_SHORTEST_SILENCE = 1.0  # seconds without a byte before a missing answer is blamed on the connection
 _READ_SIZE = 256 * 1024
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
@@ -101,6 +102,8 @@ class Call:
         "_room",
         "_window_owed",
         "id",
+        "is_idle",
+        "leading",
         "method",
         "on_messages",
         "send_window",
@@ -117,6 +120,8 @@ class Call:
         self.token = ""
         self.token_is_new = True
         """Whether the source of the token was asked for this call."""
+        self.leading: Mapping[str, str] = NO_METADATA
+        """The headers of the response."""
         self.trailing: dict[str, str] = {}
         """The metadata that came with the status."""
         self._inbound = bytearray()
@@ -124,6 +129,8 @@ class Call:
         self._window_owed = 0
         self.on_messages: Callable[[list[bytes]], bool] | None = None
         """Takes a few messages as soon as they are read, while `receive` waits; False to leave them to it."""
+        self.is_idle: Callable[[], bool] | None = None
+        """Says that the call expects nothing now, so that a silent server needs no PING."""
         self._arrived: anyio.Event | None = None
         self._needed = 0  # bytes that `receive` waits for, 0 while it does not
         self._room: anyio.Event | None = None
@@ -349,7 +356,7 @@ class Connection:
         self.lost: str | None = None
         """Why the connection is over, None while it is not."""
         self.draining = False
-        """The server takes no new calls on it."""
+        """It takes no new calls."""
         self.waiting: set[Call] = set()
         """Calls that wait for room to send."""
         self._tls_failed = False
@@ -438,6 +445,21 @@ class Connection:
         self._slot.wake()
         self._scope.cancel()
 
+    def is_silent_since(self, time: float) -> bool:
+        """Whether no byte has come since a request at this time, whose answer is overdue.
+
+        Firewalls and load balancers drop idle connections and tell neither end. The keep-alive notices that
+        only when a publish has used up its time.
+        """
+        return self.last_received < min(time, anyio.current_time() - _SHORTEST_SILENCE)
+
+    def retire(self) -> None:
+        """Take no new calls, and end with the last one that is open."""
+        self.draining = True
+        self._slot.wake()
+        if not self._calls:
+            self.close("the client has replaced it")
+
     async def _read(self) -> None:
         reason = "the server has closed it"
         try:
@@ -500,7 +522,7 @@ class Connection:
                 # `due` may become earlier.
                 await anyio.sleep_until(min(due, now + options.keepalive_interval))
                 continue
-            if not self._calls:
+            if all(call.is_idle is not None and call.is_idle() for call in self._calls.values()):
                 self._last_wanted = anyio.current_time()
                 continue
             asked = anyio.current_time()
@@ -712,7 +734,7 @@ class Connection:
             self.reset(call)
             self._end(call, headers)
         else:
-            self._heads[call.id] = headers
+            self._heads[call.id] = call.leading = headers
 
     def _end(self, call: Call, trailers: dict[str, str]) -> None:
         """The server has ended a call; its trailers tell how."""

@@ -48,7 +48,7 @@ cdef int add_conditional_headers(
     memset(conditions, 0, sizeof(Conditions))
     if count < 0:
         conditions.status = UNREADABLE_HEADERS
-    for i in range(count):
+    for i in range(count - 1, -1, -1):  # of two headers with one name the first counts, as for JetStream
         header = &found[i]
         if header.value_length == 0 or header.name_length < 9 or memcmp(header.name, b"Nats-", 5) != 0:
             continue

@@ -65,6 +65,7 @@ class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     response or `Frames` when the client has room. Only one task at a time may send. `outlet` sends messages
     while that task waits, and `inlet` handles requests while the receiving task waits.
 
+    `begin_response` sends the response headers with this metadata, before the first of a stream of responses.
     `trailing` is metadata for the status OK of a single response: lower-case names, values of printable
     ASCII.
 
@@ -73,6 +74,7 @@ class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     """
 
     send: Callable[[Any], Awaitable[None]]
+    begin_response: Callable[[Metadata], None]
     outlet: CallStream
     inlet: CallStream
     trailing: Metadata = ()

@@ -393,7 +393,15 @@ def trailers(status: Status, *, refused: bool = False) -> bytes:
 
 def trailers_ok(metadata: Metadata) -> bytes:
     """Encode the trailers that end a response with OK, with additional metadata (`Request.trailing`)."""
-    block = TRAILERS_OK
+    return _with_metadata(TRAILERS_OK, metadata)
+
+
+def response_headers(metadata: Metadata) -> bytes:
+    """Encode the headers that start a response, with additional metadata (`Request.begin_response`)."""
+    return _with_metadata(RESPONSE_HEADERS, metadata)
+
+
+def _with_metadata(block: bytes, metadata: Metadata) -> bytes:
     for name, value in metadata:
         assert isinstance(value, str) and not name.endswith("-bin"), f"{name} is not text"
         block += literal(name, value)

@@ -315,6 +315,13 @@ class Stream(CallStream):
             self.flow.write(last_frames)
         self.release()
 
+    def begin_response(self, metadata: Metadata) -> None:
+        """Start the response with headers that have this metadata. No effect after the end of the stream."""
+        assert not self.responding
+        if not self.finished:
+            self.responding = True
+            self.flow.write(self._headers_frame(headers.response_headers(metadata), last=False))
+
     def response_headers(self) -> bytes:
         """Start the response. Returns the required frame."""
         self.responding = True
