@@ -75,19 +75,13 @@ async def measure(
             prepared = [(target, await stack.enter_async_context(prepare(target))) for target in running]
             for target, ready in prepared:
                 await once(target, ready, f"warm-up, {target.name}", True)
-            rounds = [
-                [
-                    await once(
-                        target,
-                        ready,
-                        f"{options.command}, {target.name}, sync {target.server.sync}, "
-                        f"run {number + 1} of {options.repeat}",
-                        False,
+            rounds: list[list[Measured]] = [[] for _ in range(options.repeat)]
+            for number, measured in enumerate(rounds, 1):
+                for target, ready in prepared:
+                    label = f"{options.command}, {target.name}, sync {target.server.sync}"
+                    measured.append(
+                        await once(target, ready, f"{label}, run {number} of {options.repeat}", False)
                     )
-                    for target, ready in prepared
-                ]
-                for number in range(options.repeat)
-            ]
             for target, disk, runs in zip(running, disks, zip(*rounds, strict=True), strict=True):
                 setting = {"target": target.name, "sync": target.server.sync, **settings}
                 if target.via is not None:
