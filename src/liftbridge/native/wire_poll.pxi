@@ -2,7 +2,8 @@
 #
 # After a single message, its answer often follows soon: a published message comes back from NATS within about 60 us. So
 # after a round, the poller waits for LINGER_NS before it returns to Trio, or for STAY_NS during a sync. It returns
-# immediately if other tasks are ready to run.
+# immediately if other tasks are ready to run. Replication takes longer than NATS, so after `Turn.linger` the poller
+# waits for STAY_NS too, and stays for MOST_NS.
 
 cdef extern from "native/poll.h" nogil:
     int POLL_POSSIBLE
@@ -16,6 +17,7 @@ cdef extern from "native/poll.h" nogil:
 cdef enum:
     LINGER_NS = 100000
     STAY_NS = 1000000
+    MOST_NS = 2000000
 
 POLLER_POSSIBLE = bool(POLL_POSSIBLE)
 """Whether this system supports `Rounds`."""
@@ -32,6 +34,7 @@ cdef class Rounds:
     cdef dict readers  # by descriptor: the two callbacks, and the turn
     cdef dict resting  # the turns that have calls for the end of `run`
     cdef public bint syncing
+    cdef bint lingers  # a turn of this run has called `linger`
 
     def __cinit__(self):
         self.readers = {}
@@ -67,7 +70,7 @@ cdef class Rounds:
         poll_remove(self.set, fd)
 
     def run(self, ready) -> None:
-        """Call readers until none has data, for at most STAY_NS.
+        """Call readers until none has data, for at most MOST_NS.
 
         `ready` are the tasks of Trio that can run. If it is None, there is only one round.
         """
@@ -82,16 +85,18 @@ cdef class Rounds:
         cdef int[64] fds
         cdef int count
         cdef long timeout = 0
-        cdef long long until = poll_now() + STAY_NS
+        cdef long long stayed, began = poll_now()
+        self.lingers = False
         while True:
             with nogil:
                 count = poll_wait(self.set, fds, timeout)
             if not count:
                 return 0
             self.call(fds, count)
-            if ready is None or len(ready) or poll_now() >= until:
+            stayed = poll_now() - began
+            if ready is None or len(ready) or stayed >= (MOST_NS if self.lingers else STAY_NS):
                 return 0
-            timeout = STAY_NS if self.syncing else LINGER_NS
+            timeout = min(STAY_NS, MOST_NS - stayed) if self.syncing or self.lingers else LINGER_NS
 
     cdef int call(self, int* fds, int count) except -1:
         """Run one round."""
@@ -106,7 +111,7 @@ cdef class Rounds:
                 turn = reader[1]
                 if not turn.is_open:
                     turn.begin()
-                    turn.polled = True
+                    turn.polled, turn.lingers = True, False
                     turns.append(turn)
                 error = None
                 try:
@@ -121,6 +126,7 @@ cdef class Rounds:
             for turn in turns:
                 turn.polled = False
                 turn.end()
+                self.lingers |= turn.lingers
                 if turn.resting:
                     self.resting[turn] = None
         return 0

@@ -30,6 +30,7 @@ cdef class Turn:
     cdef dict resting  # see `at_rest`
     cdef bint stored   # whether a publish call has stored a message directly in it
     cdef bint polled   # whether the poller has begun it
+    cdef bint lingers  # see `linger`
     cdef uint8_t* buffer  # see `room`
 
     def __cinit__(self):
@@ -96,6 +97,10 @@ cdef class Turn:
         if self.is_open:
             self.calls[call] = None
         return self.is_open
+
+    def linger(self) -> None:
+        """Another server is about to send something. If the poller has begun this turn, it waits longer."""
+        self.lingers = True
 
     cpdef int at_rest(self, call) except -1:
         """Call `call` once in a turn of its own, before the poller returns to Trio. So it handles what many turns have

@@ -315,6 +315,7 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         ):
             found = self._codec.decode_move(messages[0])
             if found is not None:
+                self.turn.linger()  # for the other followers, or the publisher
                 self.on_position(*found)
                 return True
         return super()._on_messages(messages)

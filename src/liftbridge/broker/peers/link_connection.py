@@ -139,6 +139,8 @@ class LinkConnection(Connection):
             super()._take(received)
             return
         self.last_received = self._now()
+        if self._tls is None:  # otherwise tasks read the other sockets of this server, and would wait
+            self._turn.linger()  # for the next batch
         self._window_owed += size
         if self._window_owed >= _WORTH_AN_UPDATE:
             self.write(http2.window_update(0, self._window_owed))

@@ -312,6 +312,8 @@ class Followers:
         """Offer `size` appended bytes to the followers, which need not wait for the sync of this disk."""
         if size > MOST_IN_TURN or not self._led.turn.before_end(self._send_appended):
             self.offer(much=size > MOST_IN_TURN)
+        else:
+            self._led.turn.linger()  # for the reports
 
     def _send_appended(self) -> None:
         """Send the last batch to the followers that need only this one, and offer it to the others."""
