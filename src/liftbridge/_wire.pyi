@@ -178,7 +178,7 @@ class PublishCall(Intake, Generic[_Owner]):
     outlet: CallStream | None
     awaited: bool
     outstanding: int
-    owner: _Owner
+    owner: _Owner | None
     permit: Callable[[bytes], bytes | None] | None
     denied: int
     failure: str | None
@@ -255,6 +255,7 @@ POLLER_POSSIBLE: bool
 
 class Rounds:
     syncing: bool
+    may_spin: bool
     def fileno(self) -> int: ...
     def close(self) -> None: ...
     def add(

@@ -55,6 +55,7 @@ class Poller(Rounds):
     async def run_rounds(self) -> None:
         """Call readers until cancelled."""
         ready = ready_tasks()
+        self.may_spin = len(os.sched_getaffinity(0)) > 1
         try:
             while True:
                 await trio.lowlevel.wait_readable(self.fileno())

@@ -167,3 +167,23 @@ async def test_this_trio_tells_which_tasks_can_run(nursery):
     assert len(ready) == 0
     nursery.start_soon(trio.sleep, 0)
     assert len(ready) == 1
+
+
+async def test_call_at_rest_comes_once_after_the_reader_in_a_turn(pair, either_way):
+    ours, theirs = pair
+    turn, events = Turn(), []
+
+    def rest():
+        events.append(("rest", turn.is_open))
+
+    def on_readable():
+        turn.at_rest(rest)
+        turn.at_rest(rest)
+        events.append(("read", turn.is_open))
+        return False
+
+    theirs.send(b"x")
+    with trio.fail_after(10):
+        await read_ready(ours.fileno(), on_readable, turn)
+    turn.at_rest(rest)
+    assert events == [("read", True), ("rest", True), ("rest", False)]

@@ -246,7 +246,7 @@ cdef class PublishCall(Intake):
     cdef bint waits       # for the only ack, with `first_only`
     cdef readonly str failure
     cdef readonly bint refused
-    cdef readonly object owner
+    cdef public object owner
     cdef readonly object waits_for
     cdef readonly bint too_large
     cdef public bint limit_checked
@@ -998,6 +998,7 @@ cdef class AckRouter(Sink):
                 self.waiting[kept] = self.waiting[i]
                 kept += 1
         self.waiting_count = kept
+        call.waits = False
         self.slots[call.slot] = NULL
         self.calls[call.slot] = None
         self.free_slots.append(call.slot)

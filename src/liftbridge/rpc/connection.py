@@ -117,6 +117,7 @@ class Connection:
         self._read_scope = trio.CancelScope()
         self._calls: trio.Nursery | None = None
         self._timeouts = Timeouts(limits)
+        self._now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
         self._broken = False
         self._handlers = {
             http2.DATA: self._on_data,
@@ -236,7 +237,7 @@ class Connection:
             count = 0
         if count is None:
             return True
-        self._timeouts.last_received = trio.current_time()
+        self._timeouts.last_received = self._now()
         if not count:
             self._broken = True
             return False

@@ -1,8 +1,8 @@
 """Sends NATS a copy of each message that a leader has stored directly (`direct_paths.py`).
 
-Other subscribers of the subject get these copies. The poller sends them together when it rests, at most two
-milliseconds after their messages. They stay here until a PONG shows that NATS has them. If the connection is
-lost before, the next one sends them again.
+Other subscribers of the subject get these copies. The poller sends them together when it rests: while their
+messages are synced, or after two milliseconds at most. They stay here until a PONG shows that NATS has them.
+If the connection is lost before, the next one sends them again.
 
 Invariants:
 - Copies and the messages that go through NATS leave in the order in which this server took them.

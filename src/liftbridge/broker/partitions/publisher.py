@@ -158,6 +158,7 @@ class UnaryPublish:
     def close(self) -> None:
         """Stop waiting. A late ack is dropped and counted."""
         self._router.close(self.wire)
+        self.on_ack = self.wire.owner = None  # cycles would wait for the garbage collector
 
 
 def _missing_ack_reason(messages: PublishCall[Any]) -> str:
