@@ -103,8 +103,8 @@ cdef class Turn:
         self.lingers = True
 
     cpdef int at_rest(self, call) except -1:
-        """Call `call` once in a turn of its own, when the poller waits for a sync or returns to Trio. So it handles what
-        many turns have gathered. Without the poller, it is called before this turn ends, and outside of turns at once.
+        """Call `call` once in a turn of its own, when the poller waits for a sync or returns to Trio. So it handles
+        what many turns have gathered. Without the poller, it is called before this turn ends; outside of turns at once.
 
         `call` must not raise.
         """
