@@ -190,11 +190,14 @@ class NatsClient:
         async def work() -> None:
             for payload in payloads:
                 await self.connection.publish(subject, payload, **options)
-            # The PING of a flush overtakes what waits to be sent, and has it sent; the next one is behind.
-            for _ in range(2):
-                await self.connection.flush(int(TIMEOUT))
+            await self._flush()
 
         self.call(work())
+
+    async def _flush(self) -> None:
+        # The PING of a flush overtakes what waits to be sent, and has it sent; the next one is behind.
+        for _ in range(2):
+            await self.connection.flush(int(TIMEOUT))
 
     def subscribe(self, subject: str) -> queue.Queue[Msg]:
         """Subscribe; the subscription is live when this returns. What arrives is put into the queue."""
@@ -205,7 +208,7 @@ class NatsClient:
 
         async def work() -> None:
             await self.connection.subscribe(subject, cb=on_message)
-            await self.connection.flush(int(TIMEOUT))
+            await self._flush()
 
         self.call(work())
         return arrived

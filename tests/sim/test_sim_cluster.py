@@ -90,7 +90,7 @@ def test_finding_has_a_description_and_a_command(monkeypatch):
 
     def commit(leader):
         real(leader)
-        leader._high_watermark = leader._log.next_offset - 1
+        leader.high_watermark = leader._log.next_offset - 1
         return leader.high_watermark
 
     monkeypatch.setattr(Leader, "commit", commit)
