@@ -343,12 +343,12 @@ typedef struct {
     const uint8_t *payload;
     int64_t offset;
     int64_t expiry;      /* 0 for never */
-    uint64_t producer, place; /* 0 without a number */
     uint32_t payload_len;
     uint32_t body_len;   /* of the message; set by frame_measure */
     uint32_t subject_at; /* in the payload */
     uint32_t reply_at;
     uint16_t subject_len, reply_len;
+    uint16_t numbered;   /* whether the payload follows a producer and a place */
 } record_ref;
 
 static inline const uint8_t *field_skip(const uint8_t *p, const uint8_t *end, uint8_t tag, size_t length)
@@ -375,14 +375,12 @@ static inline const uint8_t *record_check(const uint8_t *p, const uint8_t *end, 
     uint32_t expiry_at = start;
     if (flags & RECORD_EXPIRES)
         start += RECORD_EXPIRY_HEADER;
-    uint32_t number_at = start;
     if (flags & RECORD_NUMBERED)
         start += RECORD_NUMBER_HEADER;
     if (size > (size_t)(end - p) || size < start + 2)
         return NULL;
     ref->expiry = flags & RECORD_EXPIRES ? (int64_t)load_u64(p + expiry_at) : 0;
-    ref->producer = flags & RECORD_NUMBERED ? load_u64(p + number_at) : 0;
-    ref->place = flags & RECORD_NUMBERED ? load_u64(p + number_at + 8) : 0;
+    ref->numbered = flags & RECORD_NUMBERED;
     const uint8_t *payload = p + start, *stop = p + size, *q;
     uint64_t stamp;
     if (*payload != TAG_TIMESTAMP || (q = varint_read(payload + 1, stop, &stamp)) == NULL)
@@ -524,7 +522,8 @@ static inline uint8_t *entry_write(uint8_t *out, const char *name, size_t name_l
     out = varint_write(out, name_len + varint_size(length) + length);
     memcpy(out, name, name_len);
     out = varint_write(out + name_len, length);
-    memcpy(out, text, length);
+    if (length) /* most messages have no reply subject */
+        memcpy(out, text, length);
     return out + length;
 }
 

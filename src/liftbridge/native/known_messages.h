@@ -26,8 +26,11 @@ static const char *known_learn(known_ids *ids, known_producers *producers, const
             id = id_find(ref.payload, p);
         if (id.length)
             ids_note(ids, &id, offset, timestamp);
-        if (producers != NULL && ref.producer)
-            producers_add(producers, ref.producer, PLACE_NUMBER(ref.place), PLACE_UNACKED(ref.place), offset, timestamp);
+        if (producers == NULL || !ref.numbered)
+            continue;
+        uint64_t producer = load_u64(ref.payload - RECORD_NUMBER_HEADER), place = load_u64(ref.payload - 8);
+        if (producer)
+            producers_add(producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), offset, timestamp);
     }
     return NULL;
 }
