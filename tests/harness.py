@@ -9,7 +9,9 @@ import contextlib
 import json
 import os
 import re
+import secrets
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -78,6 +80,14 @@ class Done(NamedTuple):
     def documents(self) -> list[Any]:
         """What it printed with --json."""
         return [json.loads(line) for line in self.out.splitlines()]
+
+
+def free_port() -> int:
+    """A port that nobody listens on. It is below those that the system gives to whoever asks for any."""
+    while True:
+        port = 20_000 + secrets.randbelow(12_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
 
 
 def freeze(pid: int) -> None:

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from calls import NatsClient
-from harness import START_SECONDS, Nats
+from harness import START_SECONDS, Nats, free_port
 from nats.errors import Error
 from nats.js.api import AckPolicy, ConsumerConfig, StorageType, StoreCompression
 from nats.js.errors import NotFoundError
@@ -31,7 +31,6 @@ from nats.js.errors import NotFoundError
 from chaos.clients import Scene
 from chaos.file_damage import Damage, Globs
 from chaos.history import Held, History
-from chaos.network import free_port
 
 VALUE_BYTES = 250
 STREAMS = {

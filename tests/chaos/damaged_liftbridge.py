@@ -16,13 +16,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import grpc
-from harness import Server
+from harness import Server, free_port
 from servers import Servers, described, metadata, until
 
 from chaos.clients import Scene, at_work, piece, produce_all, read_anywhere
 from chaos.file_damage import Damage, Globs
 from chaos.history import Held, History
-from chaos.network import free_port
 from liftbridge.log.inspect import Finding, LogInspector
 from liftbridge.proto import api_pb2
 

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from harness import Nats, Server
+from harness import Nats, Server, free_port
 from servers import metadata, until
 
-from .network import free_port, joined
+from .network import joined
 
 # The longest time between the first start and the last one.
 SPREAD_SECONDS = 4.0

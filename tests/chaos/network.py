@@ -10,13 +10,12 @@ from __future__ import annotations
 import json
 import shutil
 import signal
-import socket
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from harness import Nats, Server
+from harness import Nats, Server, free_port
 from servers import Servers
 
 from .machine import Machine, build
@@ -179,10 +178,3 @@ def _nats_address(nats: Nats) -> Address | None:
 
 def _address(server: Server) -> Address | None:
     return None if server.process is None else ("127.0.0.1", server.grpc_port)
-
-
-def free_port() -> int:
-    """A port of this machine that nobody uses now."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port: int = listener.getsockname()[1]
-        return port

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import socket
-
 import pytest
 from calls import TIMEOUT, create, publish
 from cli_support import cli
+from harness import free_port
 from operating import Operator
 from servers import Servers, until
 
@@ -19,11 +18,6 @@ authorization { users = [ { user: lift, password: lift, permissions: {
   publish: ">", subscribe: { allow: ">", deny: "secret.>" }
 } } ] }
 """
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
 
 
 @pytest.fixture(scope="module")

@@ -1,8 +1,8 @@
 """The server that most of these tests share: with cursors and the activity stream, otherwise as it comes."""
 
-import socket
 import sys
 
+import harness
 import pytest
 from calls import NatsClient
 from conformance_calls import Api
@@ -74,5 +74,4 @@ def command_line(tmp_path):
 @pytest.fixture
 def free_port():
     """A port that nobody listens on."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
+    return harness.free_port()
