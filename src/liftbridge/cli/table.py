@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from liftbridge.bench.progress import ProgressBar
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.messages import add_header_filter
 from liftbridge.cli.output import Output, counted, plain
 from liftbridge.cli.session import Parser, add_connection, completes, ending, run
 from liftbridge.cli.values import argument, check_text, raw_bytes, start_position, stop_position, whole
@@ -93,14 +94,7 @@ def _add_rows(group: argparse._ArgumentGroup) -> None:
     group.add_argument(
         "--key", action="append", type=raw_bytes, help="this key; may be repeated: any of them"
     )
-    group.add_argument(
-        "--header",
-        action="append",
-        default=[],
-        type=argument(check_text),
-        metavar="NAME[=VALUE]",
-        help="it has this header; may be repeated: all of them",
-    )
+    add_header_filter(group)
 
 
 def _add_columns(group: argparse._ArgumentGroup) -> None:
