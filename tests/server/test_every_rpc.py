@@ -116,6 +116,12 @@ ROWS = {
     "/liftbridge.cluster.Cluster/ResetGroup": operators(
         cluster.ResetGroupRequest(group="c", stream="s", offset=1, dry_run=True), "ResetGroup"
     ),
+    "/liftbridge.cluster.Cluster/DeleteGroup": operators(
+        cluster.DeleteGroupRequest(group="none"), "DeleteGroup"
+    ),
+    "/liftbridge.cluster.Cluster/DescribeReaders": Row(
+        cluster.DescribeReadersRequest(stream="s"), "DescribeReaders", reads=True
+    ),
     "/liftbridge.cluster.Cluster/ExportStream": operators(
         cluster.ExportStreamRequest(stream="s"), "ExportStream", reads=True
     ),

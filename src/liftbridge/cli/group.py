@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.group_members import FoundGroups, describe_groups, list_groups
+from liftbridge.cli.group_members import FoundGroups, delete_group, describe_groups, list_groups
 from liftbridge.cli.output import Output, note, plain
 from liftbridge.cli.session import Parser, add_call, completes
 from liftbridge.cli.values import argument, check_text, start_position, whole
@@ -168,17 +168,9 @@ def _show(output: Output, group: ConsumerGroup, found: FoundGroups) -> None:
 
 async def _delete(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     name = options.group
-    group = (await client.cluster.groups([name])).groups.get(name)
-    if group is None:
+    if not await delete_group(client, name):
         text = f"there is no group {name!r}, with members or positions; see `liftbridge group list`"
         raise CommandError(text, Exit.NOT_FOUND)
-    if group.members:
-        names = ", ".join(repr(member.id) for member in group.members[:3])
-        raise CommandError(f"group {name!r} has members, such as {names}: stop them first", Exit.FAILED)
-    for position in group.positions:
-        if position.position is not None:
-            # -1 is what a partition without a position has.
-            await client.set_cursor(f"__group:{name}", position.stream, position.partition, -1)
     output.result(f"group {plain(name)} is deleted", {"group": name, "deleted": True})
 
 

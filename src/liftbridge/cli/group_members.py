@@ -140,3 +140,30 @@ def _no_cursors(error: BaseException) -> str | None:
     inner: Sequence[BaseException] = getattr(error, "exceptions", (error,))
     first = inner[0]
     return str(first) if isinstance(first, (lc.NotFoundError, lc.PermissionDeniedError)) else None
+
+
+async def delete_group(client: lc.Client, name: str) -> int:
+    """Delete the positions of a group without members, and return their number.
+
+    A server of an earlier version has no call for that, and a policy from that time does not allow it. Then
+    the positions are deleted one by one, with the rights `DescribeGroups` and `SetCursor`.
+    """
+    try:
+        return await client.cluster.delete_group(name)
+    except (lc.UnsupportedError, lc.PermissionDeniedError) as refusal:
+        try:
+            found = await client.cluster.groups([name])
+        except lc.PermissionDeniedError:
+            raise refusal from None
+    group = found.groups.get(name, lc.ConsumerGroup(name))
+    if group.members:
+        names = ", ".join(repr(member.id) for member in group.members[:3])
+        text = f"group {name!r} has members, such as {names}: stop them first"
+        raise lc.RpcError(lc.StatusCode.FAILED_PRECONDITION, text)
+    if found.incomplete:
+        text = f"the positions of group {name!r} are not known: {found.incomplete}"
+        raise lc.RpcError(lc.StatusCode.FAILED_PRECONDITION, text)
+    stored = [each for each in group.positions if each.position is not None]
+    for each in stored:
+        await client.set_cursor(_PREFIX + name, each.stream, each.partition, -1)  # -1 stands for none
+    return len(stored)

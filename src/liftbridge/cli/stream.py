@@ -38,6 +38,7 @@ from liftbridge.cli.stream_contents import (
 )
 from liftbridge.cli.stream_copy import add_copy
 from liftbridge.cli.stream_info import show
+from liftbridge.cli.stream_readers import add_readers
 from liftbridge.cli.stream_settings import CREATABLE, add_settings
 from liftbridge.cli.values import whole
 from liftbridge.metadata.words import RESERVED_NAMES
@@ -55,6 +56,10 @@ def parser() -> argparse.ArgumentParser:
     info = actions.add_parser("info", help="show a stream, its settings and its partitions")
     _add_name(info)
     add_call(info, show)
+
+    readers = actions.add_parser("readers", help="show who reads a stream, in each partition")
+    _add_name(readers)
+    add_readers(readers)
 
     change = actions.add_parser("edit", help="change settings of a stream")
     _add_name(change)

@@ -1,7 +1,9 @@
-"""`liftbridge stream info`: the settings of a stream, and what its partitions have.
+"""`liftbridge stream info`: the settings of a stream, what its partitions have, and who reads it.
 
 The leaders of the partitions know this, and the asked server collects it. What no server could tell is
 `unknown`, and null in JSON.
+
+Scripts read the lines in a pipe by their place, so only terminals and JSON get the readers.
 
 Tests: tests/cli/test_cli_streams.py.
 """
@@ -17,6 +19,7 @@ from liftbridge.cli.deferred import anyio, lc
 from liftbridge.cli.output import Output, plain, time_as_text
 from liftbridge.cli.partition_fields import partition_document, partition_table
 from liftbridge.cli.stream_contents import Partition, partitions_of
+from liftbridge.cli.stream_readers import find_readers, readers_document, show_summary
 from liftbridge.cli.stream_settings import settings_document, shown_settings, size_text
 
 if TYPE_CHECKING:
@@ -45,6 +48,7 @@ async def show(options: argparse.Namespace, client: lc.Client, output: Output) -
                 "partitions": [partition_document(partition) for partition in partitions],
                 "bytes": _size_of(partitions),
                 "settings": None if settings is None else settings_document(settings),
+                "readers": readers_document(await find_readers(client, info.name)),
             }
         )
         return
@@ -58,6 +62,9 @@ async def show(options: argparse.Namespace, client: lc.Client, output: Output) -
         output.line("settings unknown: no leader has told them")
     else:
         output.table(("SETTING", "VALUE", "SET FOR"), list(shown_settings(settings)))
+    if output.terminal:
+        output.line("")
+        show_summary(output, await find_readers(client, info.name))
 
 
 async def _describe(client: lc.Client, name: str) -> StreamDescription | None:

@@ -1,4 +1,4 @@
-"""Consumer groups for operators: `client.cluster.groups()` and `client.cluster.reset_group()`.
+"""Consumer groups for operators: `groups`, `reset_group` and `delete_group` of `client.cluster`.
 
 A group exists while it has members or stored positions. So its lag is known while no consumer runs.
 
@@ -18,6 +18,8 @@ from liftbridge.client.cluster_calls import OperatorCalls
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 
+GROUP_CURSORS = "__group:"
+"""The positions of a group are cursors. Their id is this, and the id of the group."""
 ResetTarget = Literal["earliest", "latest"] | int | datetime | Timestamp
 """The message that a group reads next: the oldest, the next one that is published, the one with an offset, or
 the first that is not older than a time."""
@@ -97,7 +99,7 @@ class GroupCalls(OperatorCalls):
         """
         request = cluster_pb2.DescribeGroupsRequest(groups=names)
         response = await self._call("DescribeGroups", request, timeout)
-        return ConsumerGroups({each.group: _group_of(each) for each in response.groups}, response.incomplete)
+        return ConsumerGroups({each.group: group_of(each) for each in response.groups}, response.incomplete)
 
     async def reset_group(
         self,
@@ -145,8 +147,20 @@ class GroupCalls(OperatorCalls):
             for each in response.positions
         )
 
+    async def delete_group(self, group: str, *, timeout: float | None = None) -> int:
+        """Delete all positions of a group without members. Later members begin where they ask to.
 
-def _group_of(found: Any) -> ConsumerGroup:
+        Returns:
+            The number of deleted positions; 0 if there was no such group.
+
+        Raises:
+            RpcError: FAILED_PRECONDITION, the group has members, or some of its positions cannot be read.
+        """
+        response = await self._call("DeleteGroup", cluster_pb2.DeleteGroupRequest(group=group), timeout)
+        return int(response.positions)
+
+
+def group_of(found: Any) -> ConsumerGroup:
     return ConsumerGroup(
         id=found.group,
         coordinator=found.coordinator,
@@ -155,16 +169,16 @@ def _group_of(found: Any) -> ConsumerGroup:
             ConsumerMember(member.consumer, {each.stream: tuple(each.partitions) for each in member.streams})
             for member in found.members
         ),
-        positions=tuple(
-            ConsumerPosition(
-                each.stream,
-                each.partition,
-                _known(each, "position"),
-                _known(each, "end"),
-                _known(each, "lag"),
-            )
-            for each in found.positions
-        ),
+        positions=positions_of(found),
+    )
+
+
+def positions_of(found: Any) -> tuple[ConsumerPosition, ...]:
+    return tuple(
+        ConsumerPosition(
+            each.stream, each.partition, _known(each, "position"), _known(each, "end"), _known(each, "lag")
+        )
+        for each in found.positions
     )
 
 

@@ -21,6 +21,7 @@ from liftbridge.client.cluster_groups import (
     ResetPosition,
     ResetTarget,
 )
+from liftbridge.client.cluster_readers import OpenSubscription, StreamReaders
 from liftbridge.client.cluster_streams import (
     PartitionContents,
     PurgedPartition,
@@ -91,4 +92,6 @@ __all__ = [
     "ConsumerPosition",
     "ResetPosition",
     "ResetTarget",
+    "StreamReaders",
+    "OpenSubscription",
 ]

@@ -309,6 +309,8 @@ class Cluster(_Facade[cluster.Cluster]):
     add_partitions = _blocking(cluster.Cluster.add_partitions)
     groups = _blocking(cluster.Cluster.groups)
     reset_group = _blocking(cluster.Cluster.reset_group)
+    delete_group = _blocking(cluster.Cluster.delete_group)
+    readers = _blocking(cluster.Cluster.readers)
     begin_restore = _blocking(cluster.Cluster.begin_restore)
     export_stream = _blocking(cluster.Cluster.export_stream)
     restore_messages = _blocking(cluster.Cluster.restore_messages)

@@ -33,6 +33,12 @@ class ClusterServicer(purerpc.Servicer):
     async def ResetGroup(self, input_message):
         raise NotImplementedError()
 
+    async def DeleteGroup(self, input_message):
+        raise NotImplementedError()
+
+    async def DescribeReaders(self, input_message):
+        raise NotImplementedError()
+
     async def ExportStream(self, input_message):
         raise NotImplementedError()
 
@@ -141,6 +147,24 @@ class ClusterServicer(purerpc.Servicer):
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.ResetGroupRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.ResetGroupResponse,
+            )
+        )
+        service_obj.add_method(
+            "DeleteGroup",
+            self.DeleteGroup,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupResponse,
+            )
+        )
+        service_obj.add_method(
+            "DescribeReaders",
+            self.DescribeReaders,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DescribeReadersRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DescribeReadersResponse,
             )
         )
         service_obj.add_method(
@@ -275,6 +299,22 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.ResetGroupRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.ResetGroupResponse,
+            )
+        )
+        self.DeleteGroup = self._client.get_method_stub(
+            "DeleteGroup",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteGroupResponse,
+            )
+        )
+        self.DescribeReaders = self._client.get_method_stub(
+            "DescribeReaders",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DescribeReadersRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DescribeReadersResponse,
             )
         )
         self.ExportStream = self._client.get_method_stub(

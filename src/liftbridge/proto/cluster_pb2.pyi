@@ -502,6 +502,74 @@ class ResetGroupResponse(_message.Message):
     positions: _containers.RepeatedCompositeFieldContainer[ResetPosition]
     def __init__(self, positions: _Optional[_Iterable[_Union[ResetPosition, _Mapping]]] = ...) -> None: ...
 
+class DeleteGroupRequest(_message.Message):
+    __slots__ = ("group",)
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    def __init__(self, group: _Optional[str] = ...) -> None: ...
+
+class DeleteGroupResponse(_message.Message):
+    __slots__ = ("positions",)
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    positions: int
+    def __init__(self, positions: _Optional[int] = ...) -> None: ...
+
+class DescribeReadersRequest(_message.Message):
+    __slots__ = ("stream", "partitions")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class CursorDescription(_message.Message):
+    __slots__ = ("cursor", "positions")
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    cursor: str
+    positions: _containers.RepeatedCompositeFieldContainer[GroupPosition]
+    def __init__(self, cursor: _Optional[str] = ..., positions: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ...) -> None: ...
+
+class SubscriptionDescription(_message.Message):
+    __slots__ = ("broker", "partition", "address", "client", "agent", "group", "consumer", "since", "next", "lag", "reverse", "filtered")
+    BROKER_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    AGENT_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    LAG_FIELD_NUMBER: _ClassVar[int]
+    REVERSE_FIELD_NUMBER: _ClassVar[int]
+    FILTERED_FIELD_NUMBER: _ClassVar[int]
+    broker: str
+    partition: int
+    address: str
+    client: str
+    agent: str
+    group: str
+    consumer: str
+    since: int
+    next: int
+    lag: int
+    reverse: bool
+    filtered: bool
+    def __init__(self, broker: _Optional[str] = ..., partition: _Optional[int] = ..., address: _Optional[str] = ..., client: _Optional[str] = ..., agent: _Optional[str] = ..., group: _Optional[str] = ..., consumer: _Optional[str] = ..., since: _Optional[int] = ..., next: _Optional[int] = ..., lag: _Optional[int] = ..., reverse: bool = ..., filtered: bool = ...) -> None: ...
+
+class DescribeReadersResponse(_message.Message):
+    __slots__ = ("groups", "cursors", "subscriptions", "incomplete")
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    CURSORS_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    groups: _containers.RepeatedCompositeFieldContainer[GroupDescription]
+    cursors: _containers.RepeatedCompositeFieldContainer[CursorDescription]
+    subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
+    incomplete: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class ExportStreamRequest(_message.Message):
     __slots__ = ("stream", "after", "partial")
     STREAM_FIELD_NUMBER: _ClassVar[int]

@@ -21,6 +21,7 @@ from liftbridge._wire import explain_refusal
 from liftbridge.broker.api.ack_inboxes import AckInboxes
 from liftbridge.broker.api.group_starts import GroupStarts
 from liftbridge.broker.api.metadata_responses import MetadataResponses, describe_partition
+from liftbridge.broker.api.open_subscriptions import OpenSubscriptions
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.connections.part import Connections
@@ -96,7 +97,12 @@ class ApiServicer(api_grpc.APIServicer):
     """The service `proto.API`."""
 
     def __init__(
-        self, parts: Parts, cursors: Cursors, groups: ConsumerGroups, group_starts: GroupStarts
+        self,
+        parts: Parts,
+        cursors: Cursors,
+        groups: ConsumerGroups,
+        group_starts: GroupStarts,
+        subscriptions: OpenSubscriptions,
     ) -> None:
         self._config = config = parts.config
         self._controller = controller = parts[Metadata].controller
@@ -108,6 +114,7 @@ class ApiServicer(api_grpc.APIServicer):
         self._cursors = cursors
         self._groups = groups
         self._group_starts = group_starts
+        self._subscriptions = subscriptions
         addresses = parts[Connections].addresses
         self._metadata = MetadataResponses(controller.broker, addresses, controller.state, streams)
         self._inboxes = AckInboxes(config.clustering.namespace, controller.state, streams.routes, authorizer)
@@ -230,7 +237,10 @@ class ApiServicer(api_grpc.APIServicer):
         batches = deliver(partition, wanted, self._shared, request.outlet)
         if consumer.groupId:
             batches = self._groups.fences.hold(partition, consumer, batches)
-        async with aclosing(batches):
+        async with (
+            aclosing(batches),
+            self._subscriptions.listed(partition, wanted, consumer, request.context),
+        ):
             async for frames in batches:
                 yield frames
 

@@ -14,6 +14,7 @@ from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import ServerHealth
 from liftbridge.broker.api.stream_admin import StreamAdmin
+from liftbridge.broker.api.stream_readers import StreamReaders
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
@@ -32,6 +33,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         streams: StreamAdmin,
         health: ServerHealth,
         groups: GroupAdmin,
+        readers: StreamReaders,
         restoring: Restoring,
     ) -> None:
         self._data = parts.data
@@ -39,6 +41,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._admin = ClusterAdmin(parts[Metadata], parts[Partitions])
         self._health = health
         self._groups = groups
+        self._readers = readers
         self._restoring = restoring
         self._streams = streams
 
@@ -109,6 +112,16 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.ResetGroupRequest, request: Request
     ) -> cluster_pb2.ResetGroupResponse:
         return await self._groups.reset(input_message)
+
+    async def DeleteGroup(
+        self, input_message: cluster_pb2.DeleteGroupRequest, request: Request
+    ) -> cluster_pb2.DeleteGroupResponse:
+        return cluster_pb2.DeleteGroupResponse(positions=await self._groups.delete(input_message.group))
+
+    async def DescribeReaders(
+        self, input_message: cluster_pb2.DescribeReadersRequest, request: Request
+    ) -> cluster_pb2.DescribeReadersResponse:
+        return await self._readers.describe(input_message)
 
     async def ExportStream(
         self, input_message: cluster_pb2.ExportStreamRequest, request: Request

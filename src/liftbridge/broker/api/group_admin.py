@@ -1,9 +1,9 @@
-"""Describes consumer groups for operators, and moves their positions.
+"""Describes consumer groups for operators, and moves or deletes their positions.
 
 The metadata has only groups with members. A group without members is known by its stored positions, which are
 cursors (`internal_streams/cursor_listing.py`). The leaders of the streams know how far the messages go.
 
-A reset is refused while the group has members. They would store their own positions over it.
+A reset or a deletion is refused while the group has members. They would store their own positions over it.
 
 Tests: tests/server/test_server_group_admin.py, tests/clustering/test_group_admin.py.
 """
@@ -15,19 +15,19 @@ from collections.abc import Iterable, Mapping
 from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
 from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
 from liftbridge.broker.internal_streams.cursor_positions import FROM_OLDEST, GROUP_CURSORS
-from liftbridge.broker.internal_streams.cursors import Cursors
+from liftbridge.broker.internal_streams.cursors import NONE_SET, Cursors
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.groups import Group, check_ids
 from liftbridge.metadata.pausing import chosen_partitions
 from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import RESERVED_NAMES, shown
+from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
 
 
 class GroupAdmin:
-    """Answers `DescribeGroups` and `ResetGroup`, on any server."""
+    """Answers `DescribeGroups`, `ResetGroup` and `DeleteGroup`, on any server."""
 
     def __init__(
         self, controller: Controller, cursors: Cursors, listing: CursorListing, offsets: PartitionOffsets
@@ -55,23 +55,18 @@ class GroupAdmin:
                 places[name].update(with_unread(self._state, stored.by_group.get(name, {})))
         bounds = await self._offsets.bounds({stream for each in places.values() for stream, _ in each})
         lags = await self._offsets.lags(
-            {(where, _handled(position)) for each in places.values() for where, position in each.items()},
+            {(where, handled(position)) for each in places.values() for where, position in each.items()},
             bounds,
         )
         async for name in in_slices(places):
             entry = response.groups.add(group=name)
             if (group := self._state.groups.get(name)) is not None:
-                _describe_members(entry, group)
+                describe_members(entry, group)
             begun = {stream for stream, _ in stored.by_group.get(name, {})}
             for where, position in sorted(places[name].items(), key=lambda place: place[0]):
-                described = entry.positions.add(stream=where[0], partition=where[1])
-                if position is not None:
-                    described.position = max(position, -1)
-                if where in bounds:
-                    described.end = bounds[where].next - 1
-                    # Where members begin in a stream that the group has not read, only they know.
-                    if where[0] in begun:
-                        described.lag = lags[where, _handled(position)]
+                # Where members begin in a stream that the group has not read, only they know.
+                lag = lags.get((where, handled(position))) if where[0] in begun else None
+                entry.positions.append(describe_position(where, position, bounds.get(where), lag))
         return response
 
     def _wanted(self, group: Group) -> Iterable[PartitionOf]:
@@ -117,6 +112,18 @@ class GroupAdmin:
             self._check_inactive(request.group, "its members may have replaced the new positions; try again")
         return response
 
+    async def delete(self, group: str) -> int:
+        """Delete the positions of a group without members, and return their number. Raises MetadataError and
+        RpcFailedError. A deletion that fails half-way can be repeated."""
+        check_ids(groupId=group)
+        await self._controller.refresh()
+        self._check_inactive(group)
+        positions = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
+        await self._cursors.put_all(GROUP_CURSORS + group, dict.fromkeys(positions, NONE_SET))
+        await self._controller.refresh()
+        self._check_inactive(group, "they joined while its positions were deleted")
+        return len(positions)
+
     def _check_inactive(self, name: str, also: str = "") -> None:
         """Raise FAILED_PRECONDITION if a group has members. `also` says what that means."""
         group = self._state.groups.get(name)
@@ -129,14 +136,19 @@ class GroupAdmin:
         )
         raise MetadataError(MetadataCode.FAILED_PRECONDITION, f"{text}; {also}" if also else text)
 
-    async def _positions(self, group: str) -> dict[PartitionOf, int]:
+    async def _stored(self, group: str) -> dict[PartitionOf, int]:
+        """Return all positions of a group. Raises FAILED_PRECONDITION if some may be missing."""
         stored = await self._listing.of_groups([group])
         if stored.problems:
             text = f"the positions of group {shown(group)} are not known: {stored.problems[0]}"
             raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+        return stored.by_group.get(group, {})
+
+    async def _positions(self, group: str) -> dict[PartitionOf, int]:
+        """Return the positions of a group in partitions that exist."""
         return {
             (name, number): offset
-            for (name, number), offset in stored.by_group.get(group, {}).items()
+            for (name, number), offset in (await self._stored(group)).items()
             if (stream := self._state.streams.get(name)) is not None and 0 <= number < len(stream.partitions)
         }
 
@@ -170,12 +182,27 @@ class GroupAdmin:
         return max(bounds.first, min(wanted, bounds.next))
 
 
-def _describe_members(entry: cluster_pb2.GroupDescription, group: Group) -> None:
+def describe_members(entry: cluster_pb2.GroupDescription, group: Group, only: str = "") -> None:
+    """Add the members of a group. With `only`, add those that want this stream, and no other streams."""
     entry.coordinator, entry.epoch = group.coordinator, group.epoch
     for member in group.members.values():
-        described = entry.members.add(consumer=member.consumer_id)
-        for stream, partitions in sorted(member.share.items()):
-            described.streams.add(stream=stream, partitions=partitions)
+        if not only or only in member.share:
+            described = entry.members.add(consumer=member.consumer_id)
+            for stream in [only] if only else sorted(member.share):
+                described.streams.add(stream=stream, partitions=member.share[stream])
+
+
+def describe_position(
+    where: PartitionOf, position: int | None, bounds: Bounds | None, lag: int | None
+) -> cluster_pb2.GroupPosition:
+    """Describe how far a reader has come. What is None stays absent."""
+    return cluster_pb2.GroupPosition(
+        stream=where[0],
+        partition=where[1],
+        position=None if position is None else max(position, -1),
+        end=None if bounds is None else bounds.next - 1,
+        lag=lag,
+    )
 
 
 def with_unread(state: ClusterState, positions: Mapping[PartitionOf, int]) -> dict[PartitionOf, int | None]:
@@ -189,6 +216,6 @@ def with_unread(state: ClusterState, positions: Mapping[PartitionOf, int]) -> di
     return found
 
 
-def _handled(position: int | None) -> int:
+def handled(position: int | None) -> int:
     """The offset behind which a group reads on."""
     return FROM_OLDEST if position is None else position

@@ -16,10 +16,12 @@ from liftbridge.broker.api.cluster_servicer import ClusterServicer
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLags
 from liftbridge.broker.api.group_starts import GroupStarts
+from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
 from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsets
 from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, ServerHealth
 from liftbridge.broker.api.stream_admin import PLAN_PURGE, StreamAdmin
+from liftbridge.broker.api.stream_readers import StreamReaders
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.connections.part import Connections
@@ -55,10 +57,12 @@ class Api(Part):
         self._groups = ConsumerGroups(controller, parts.config.groups)
         self._stream_admin = StreamAdmin(parts)
         self._health = ServerHealth(parts)
+        self._subscriptions = OpenSubscriptions(controller.broker, parts[Access].authorizer)
         cluster.answers |= {
             HEALTH: self._health.answer_health,
             DESCRIBE: self._health.answer_describe,
             PLAN_PURGE: self._stream_admin.answer_plan,
+            SUBSCRIPTIONS: self._subscriptions.answer,
             REPORT: self._groups.answer_report,
         }
 
@@ -117,12 +121,13 @@ class Api(Part):
             controller.subscribe(activity.note, activity.look)
             self.tasks.start_soon(activity.run)
         authorizer = self._parts[Access].authorizer
-        self._clients = ApiServicer(self._parts, cursors, self._groups, group_starts)
+        self._clients = ApiServicer(self._parts, cursors, self._groups, group_starts, self._subscriptions)
         operators = ClusterServicer(
             self._parts,
             self._stream_admin,
             self._health,
             GroupAdmin(controller, cursors, listing, offsets),
+            StreamReaders(controller, listing, offsets, self._subscriptions, self._health),
             Restoring(self._parts, listing, self._health.describe),
         )
         if authorizer is not None:

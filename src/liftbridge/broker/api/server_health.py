@@ -13,6 +13,8 @@ Tests: tests/cli/test_cli_health.py.
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 import trio
 
 from liftbridge import __version__
@@ -135,7 +137,7 @@ class ServerHealth:
 
     async def of_all(self) -> tuple[dict[str, cluster_pb2.BrokerHealth], dict[str, str]]:
         """Return the problems of all servers by id, and the reasons why servers have not answered."""
-        answers, silent = await self._ask_others(HEALTH, b"")
+        answers, silent = await self.ask_others(HEALTH, b"")
         found = {broker: cluster_pb2.BrokerHealth.FromString(each) for broker, each in answers.items()}
         found[self._broker] = await self.own_health()
         return found, silent
@@ -145,7 +147,7 @@ class ServerHealth:
     ) -> cluster_pb2.DescribeStreamsResponse:
         """Describe partitions, whichever server leads them."""
         response = await self._describe_own(request)
-        answers, silent = await self._ask_others(DESCRIBE, request.SerializeToString())
+        answers, silent = await self.ask_others(DESCRIBE, request.SerializeToString())
         for each in answers.values():
             response.MergeFromString(each)
         for name in request.streams or list(self._state.streams):
@@ -162,8 +164,11 @@ class ServerHealth:
                     entry.problem.broker = self._broker
         return response
 
-    async def _ask_others(self, kind: str, payload: bytes) -> tuple[dict[str, bytes], dict[str, str]]:
-        """Return the answers of other servers, and the reasons why some have not answered."""
+    async def ask_others(
+        self, kind: str, payload: bytes, among: Container[str] | None = None
+    ) -> tuple[dict[str, bytes], dict[str, str]]:
+        """Return the answers of other servers that are alive, and the reasons why some have not answered. A
+        server whose version does not know the request is in neither."""
         answers: dict[str, bytes] = {}
         silent: dict[str, str] = {}
 
@@ -182,6 +187,6 @@ class ServerHealth:
 
         async with trio.open_nursery() as nursery:
             for each in self._state.brokers.values():
-                if each.alive and each.id != self._broker:
+                if each.alive and each.id != self._broker and (among is None or each.id in among):
                     nursery.start_soon(ask, each.id)
         return answers, silent

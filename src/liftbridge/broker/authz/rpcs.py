@@ -125,11 +125,13 @@ CLUSTER_RPCS = {
         "DescribeStreams",
         "DescribeGroups",
         "ResetGroup",
+        "DeleteGroup",
         "ExportStream",
         "BeginRestore",
         "RestoreMessages",
     )
 } | {method: Rpc((Check(method, field="stream"),)) for method in ("EditStream", "PurgeStream")}
+CLUSTER_RPCS["DescribeReaders"] = Rpc((Check("DescribeReaders", field="stream"),))
 
 RPCS = {
     service + method: rpc

@@ -25,7 +25,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
 
@@ -51,6 +51,19 @@ MAX_SERVED_BYTES = 65536
 _logger = logging.getLogger("liftbridge.subscriptions")
 
 
+@dataclass(slots=True)
+class Sent:
+    """How far a subscription has come. Its task notes that after each batch, and its tail knows it anyway."""
+
+    noted: int | None = None
+    tail: _Tail | None = None
+
+    def following(self, start: int) -> int:
+        """Return the offset that is sent next."""
+        noted = start if self.noted is None else self.noted
+        return noted if self.tail is None else max(noted, self.tail.offset)
+
+
 @dataclass(frozen=True)
 class Range:
     """The offsets that a subscription delivers.
@@ -63,6 +76,7 @@ class Range:
         replica: whether a follower may serve it.
         due: the first offset that the client has asked for, if it wants to know what is missing.
         scan: the state of the filter, if there is one.
+        sent: how far the subscription has come, for operators.
     """
 
     start: int
@@ -73,6 +87,7 @@ class Range:
     replica: bool = False
     due: int | None = None
     scan: Scan | None = None
+    sent: Sent = field(default_factory=Sent, compare=False)
 
 
 async def resolve(
@@ -237,8 +252,9 @@ async def _forward(
     scan = wanted.scan
     tail = None
     if wanted.stop is None and not (scan is not None and scan.slow):
-        tail = _Tail(partition, shared, outlet, wanted)
+        tail = wanted.sent.tail = _Tail(partition, shared, outlet, wanted)
     while True:
+        wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
             yield Frames(scan.report())
         if wanted.stop is not None and offset > wanted.stop:
@@ -391,7 +407,7 @@ async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames
     # Messages may be removed meanwhile. The subscription then ends at the new start of the log.
     while offset >= (floor := max(floor, partition.data.start_offset)):
         _check_running(partition, wanted)
-        last = offset
+        last = wanted.sent.noted = offset
         data, offset = await _read(partition, offset, floor, scan, reverse=True)
         if scan is not None and scan.newest_only and data:
             if not scan.only.deleted:

@@ -1,0 +1,125 @@
+"""The subscriptions that are open on this server, for operators who ask who reads a stream.
+
+An entry only refers to what its call has anyway. Names and figures are worked out when somebody asks.
+
+Invariant: an entry exists exactly as long as its call delivers messages.
+
+Tests: tests/server/test_server_readers.py.
+"""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from liftbridge.broker.authz.authorizer import Authorizer, identity_of
+from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.subscriptions import Range
+from liftbridge.broker.time_slices import in_slices
+from liftbridge.metadata.operation_format import decode_message
+from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.rpc import CallContext
+
+SUBSCRIPTIONS = "subscriptions.list"
+# The maximum number of subscriptions in the answer of one server.
+MAX_SUBSCRIPTIONS = 10_000
+_AGENT_CHARACTERS = 100
+
+
+@dataclass(eq=False, slots=True)
+class _Open:
+    """One subscription."""
+
+    partition: Partition
+    wanted: Range
+    consumer: api_pb2.Consumer
+    context: CallContext
+    since: int
+
+    @property
+    def following(self) -> int:
+        return self.wanted.sent.following(self.wanted.start)
+
+    @property
+    def lag(self) -> int:
+        """The number of committed offsets that are still to be sent."""
+        data, stop = self.partition.data, self.wanted.stop
+        if not data.is_open:
+            return 0  # the call ends as soon as its client takes what was sent
+        if self.wanted.reverse:
+            return max(0, self.following + 1 - max(stop or 0, data.start_offset))
+        last = data.high_watermark if stop is None else min(stop, data.high_watermark)
+        return max(0, last + 1 - max(self.following, data.start_offset))
+
+
+class OpenSubscriptions:
+    """The subscriptions of one server."""
+
+    def __init__(self, broker: str, authorizer: Authorizer | None) -> None:
+        self._broker = broker
+        self._client_of = identity_of if authorizer is None else authorizer.client_of
+        self._by_stream: dict[str, set[_Open]] = {}
+
+    @asynccontextmanager
+    async def listed(
+        self, partition: Partition, wanted: Range, consumer: api_pb2.Consumer, context: CallContext
+    ) -> AsyncIterator[None]:
+        """List a subscription while the block runs."""
+        name, entry = partition.stream.name, _Open(partition, wanted, consumer, context, time.time_ns())
+        entries = self._by_stream.setdefault(name, set())
+        entries.add(entry)
+        try:
+            yield
+        finally:
+            entries.remove(entry)
+            if not entries:
+                del self._by_stream[name]
+
+    async def answer(self, payload: bytes) -> bytes:
+        """Answer another server. Raises OperationError for an invalid request."""
+        request = decode_message(cluster_pb2.DescribeReadersRequest, payload, "a question about readers")
+        return (await self.describe(request)).SerializeToString()
+
+    async def describe(
+        self, request: cluster_pb2.DescribeReadersRequest
+    ) -> cluster_pb2.DescribeReadersResponse:
+        """Return the subscriptions to a stream. Of too many, return those with the greatest lag."""
+        partitions = frozenset(request.partitions)
+        found = [
+            each
+            for each in self._by_stream.get(request.stream, ())
+            # A client that takes nothing keeps its call to an earlier stream of this name open.
+            if each.partition.state is not State.DELETED
+            and (not partitions or each.partition.model.id in partitions)
+        ]
+        response = cluster_pb2.DescribeReadersResponse()
+        if len(found) > MAX_SUBSCRIPTIONS:
+            response.incomplete.append(
+                f"{self._broker} has {len(found)} subscriptions, and lists the {MAX_SUBSCRIPTIONS} with the "
+                "greatest lag; ask for single partitions"
+            )
+            found = heapq.nlargest(MAX_SUBSCRIPTIONS, found, key=lambda each: each.lag)
+        async for each in in_slices(found):
+            response.subscriptions.append(self._describe(each))
+        return response
+
+    def _describe(self, entry: _Open) -> cluster_pb2.SubscriptionDescription:
+        agent = next((value for name, value in entry.context.metadata if name == "user-agent"), "")
+        group = entry.consumer.groupId
+        return cluster_pb2.SubscriptionDescription(
+            broker=self._broker,
+            partition=entry.partition.model.id,
+            address=entry.context.peer.removeprefix("ipv4:").removeprefix("ipv6:"),
+            client=self._client_of(entry.context),
+            agent=str(agent)[:_AGENT_CHARACTERS],
+            group=group,
+            consumer=entry.consumer.consumerId if group else "",  # without a group, nobody has checked it
+            since=entry.since,
+            next=entry.following,
+            lag=entry.lag,
+            reverse=entry.wanted.reverse,
+            filtered=entry.wanted.scan is not None,
+        )

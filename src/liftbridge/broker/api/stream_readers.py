@@ -1,0 +1,190 @@
+"""Finds out who reads a stream: consumer groups, cursors, and open subscriptions.
+
+The metadata has the members of groups. The leaders of `__cursors` have all positions. Each server with a
+replica of the stream may have subscriptions. They are asked at the same time, and each has a time limit.
+
+Invariant: whatever could not be found out has a reason in `incomplete`. A server that is slow, gone or too
+old never fails the call.
+
+Tests: tests/server/test_server_readers.py, tests/clustering/test_readers.py.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+import trio
+
+from liftbridge.broker.api.group_admin import describe_members, describe_position, handled
+from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
+from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
+from liftbridge.broker.api.server_health import ServerHealth
+from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing, PartitionOf
+from liftbridge.broker.internal_streams.cursor_positions import GROUP_CURSORS
+from liftbridge.broker.internal_streams.cursors import NONE_SET
+from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.time_slices import in_slices
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.pausing import chosen_partitions
+from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.proto import cluster_pb2, internal_pb2
+
+# The maximum number of positions in an answer: so many of groups, and so many of other cursors.
+MAX_POSITIONS = 20_000
+# How long the leader of a partition of `__cursors` may take for all its pages.
+CURSORS_SECONDS = 2.5
+
+_Response = cluster_pb2.DescribeReadersResponse
+
+
+@dataclass
+class _Positions:
+    """The stored positions of groups, or of other cursors, by name and partition."""
+
+    of_groups: bool
+    by_name: defaultdict[str, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))
+    count: int = 0
+
+    def add(self, cursor: internal_pb2.Cursor) -> bool:
+        """Keep a position if it is of this kind. Returns False if there is no room for it."""
+        if cursor.offset == NONE_SET or cursor.cursor_id.startswith(GROUP_CURSORS) != self.of_groups:
+            return True
+        if self.count == MAX_POSITIONS:
+            return False
+        self.count += 1
+        self.by_name[cursor.cursor_id.removeprefix(GROUP_CURSORS)][cursor.partition] = cursor.offset
+        return True
+
+
+class StreamReaders:
+    """Answers `DescribeReaders`, on any server."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        listing: CursorListing,
+        offsets: PartitionOffsets,
+        subscriptions: OpenSubscriptions,
+        health: ServerHealth,
+    ) -> None:
+        self._controller = controller
+        self._state = controller.state
+        self._listing = listing
+        self._offsets = offsets
+        self._subscriptions = subscriptions
+        self._health = health
+
+    async def describe(self, request: cluster_pb2.DescribeReadersRequest) -> _Response:
+        """Return the readers of a stream. Raises MetadataError if there is no such stream or partition."""
+        if request.stream not in self._state.streams:
+            await self._controller.refresh()
+        stream = self._state.stream(request.stream)
+        partitions = frozenset(chosen_partitions(stream, request.partitions))
+        response, groups, cursors = _Response(), _Positions(of_groups=True), _Positions(of_groups=False)
+        bounds: dict[PartitionOf, Bounds] = {}
+
+        async def add_bounds() -> None:
+            bounds.update(await self._offsets.bounds([stream.name]))
+
+        stored = self._state.streams.get(CURSORS_STREAM)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(add_bounds)
+            nursery.start_soon(self._add_subscriptions, response, request, stream, partitions)
+            for each in () if stored is None else stored.partitions:
+                for found in (groups, cursors):
+                    nursery.start_soon(self._add_stored, response, found, each.id, stream.name, partitions)
+        await self._add_positions(response, stream.name, sorted(partitions), groups, cursors, bounds)
+        response.incomplete[:] = sorted(set(response.incomplete))
+        return response
+
+    async def _add_subscriptions(
+        self,
+        response: _Response,
+        request: cluster_pb2.DescribeReadersRequest,
+        stream: Stream,
+        partitions: Collection[int],
+    ) -> None:
+        response.MergeFrom(await self._subscriptions.describe(request))
+        others = {broker for number in partitions for broker in stream.partitions[number].replicas}
+        others.discard(self._controller.broker)
+        answers, silent = await self._health.ask_others(SUBSCRIPTIONS, request.SerializeToString(), others)
+        for answer in answers.values():
+            response.MergeFromString(answer)
+        for broker in others - answers.keys():
+            record = self._state.brokers.get(broker)
+            alive = record is not None and record.alive
+            reason = silent.get(broker, "its version is too old" if alive else "it sends no heartbeats")
+            response.incomplete.append(f"the subscriptions on {broker} are not known: {reason}")
+
+    async def _add_stored(
+        self, response: _Response, found: _Positions, number: int, stream: str, partitions: Collection[int]
+    ) -> None:
+        """Add the positions in a partition of `__cursors`."""
+        prefix = GROUP_CURSORS.encode() if found.of_groups else b""
+        query = internal_pb2.CursorQuery(partition=number, prefix=prefix, stream=stream, most=PAGE)
+        with trio.move_on_after(CURSORS_SECONDS):
+            while True:
+                page = await self._listing.page(query)
+                if page.problem:
+                    response.incomplete.append(f"some positions are not known: {page.problem}")
+                if not all(found.add(each) for each in page.cursors if each.partition in partitions):
+                    response.incomplete.append(_too_many("groups" if found.of_groups else "cursors"))
+                    return
+                if not page.last:
+                    return
+                query.after = page.last
+        response.incomplete.append(
+            f"some positions are not known: partition {number} of stream {CURSORS_STREAM} could not be read "
+            f"within {CURSORS_SECONDS:g} seconds"
+        )
+
+    async def _add_positions(
+        self,
+        response: _Response,
+        stream: str,
+        partitions: list[int],
+        groups: _Positions,
+        cursors: _Positions,
+        bounds: dict[PartitionOf, Bounds],
+    ) -> None:
+        """Add groups and cursors with their lag. A group has a row for each partition, read or not."""
+        active = {
+            name: group
+            async for name, group in in_slices(self._state.groups.items())
+            if any(stream in member.share for member in group.members.values())
+        }
+        names = sorted({*active, *groups.by_name})
+        if len(names) > (most := max(1, MAX_POSITIONS // len(partitions))):
+            response.incomplete.append(_too_many("groups"))
+            del names[most:]
+        rows: dict[str, Mapping[int, int | None]] = {
+            name: dict.fromkeys(partitions) | groups.by_name.get(name, {}) for name in names
+        }
+        asked = {
+            ((stream, number), handled(position))
+            for each in (*rows.values(), *cursors.by_name.values())
+            for number, position in each.items()
+        }
+        lags = await self._offsets.lags(asked, bounds)
+
+        def described(number: int, position: int | None, *, begun: bool = True) -> cluster_pb2.GroupPosition:
+            where = stream, number
+            lag = lags.get((where, handled(position))) if begun else None
+            return describe_position(where, position, bounds.get(where), lag)
+
+        async for name in in_slices(names):
+            entry = response.groups.add(group=name)
+            if name in active:
+                describe_members(entry, active[name], only=stream)
+            # Where members begin in a stream that the group has not read, only they know.
+            entry.positions.extend(
+                described(*row, begun=name in groups.by_name) for row in rows[name].items()
+            )
+        async for name, stored in in_slices(sorted(cursors.by_name.items())):
+            response.cursors.add(cursor=name, positions=[described(*row) for row in sorted(stored.items())])
+
+
+def _too_many(kind: str) -> str:
+    return f"{kind} have more than {MAX_POSITIONS} positions, so some are left out; ask for single partitions"
