@@ -10,7 +10,7 @@ each send one message cost one send to NATS.
 Invariants:
 * A socket leaves the poller before `read_ready` returns or raises, and so before it is closed.
 * Readers run one at a time and wait for nothing. What one raises is raised by its own `read_ready`.
-* Other tasks wait for two milliseconds, and for the readers of one round, at most.
+* Other tasks wait for the readers of one round at most. Their timers may be two milliseconds late.
 
 Tests: tests/rpc/test_poller.py.
 """
@@ -18,6 +18,7 @@ Tests: tests/rpc/test_poller.py.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Sized
 from typing import Any
 
@@ -25,6 +26,7 @@ import outcome
 import trio
 
 from liftbridge._wire import POLLER_POSSIBLE, Rounds
+from liftbridge.processors import usable_processors
 from liftbridge.sockets import Turn
 
 # Without a poller each reader waits for its own socket. The variable is for tests of that.
@@ -34,19 +36,45 @@ OnReadable = Callable[[], bool]
 """Reads what a socket has without waiting; returns whether to go on."""
 
 
-def ready_tasks() -> Sized | None:
-    """Return Trio's queue of tasks that can run. None if this version of Trio has it elsewhere.
+class TrioLoop:
+    """Tells whether Trio has something to do, without a pass of its run loop.
 
-    It is private to Trio, and the public statistics take 3 µs, too long for each round. Without it, the
-    server works but does not linger for the next message. Tests notice if it is missing.
+    This is private to Trio. Its public statistics take too long, and do not have its epoll set. Raises
+    ImportError, AttributeError or KeyError if this version of Trio has it elsewhere.
+
+    Attributes:
+        ready: the tasks that can run in the next pass.
+        fileno: a descriptor that is readable when Trio has events: of sockets, threads or signals.
     """
-    try:
+
+    def __init__(self) -> None:
         from trio._core._run import GLOBAL_RUN_CONTEXT
 
-        queue: Sized = GLOBAL_RUN_CONTEXT.runner.runq
-    except (ImportError, AttributeError):
+        runner: Any = GLOBAL_RUN_CONTEXT.runner
+        self.ready: Sized = runner.runq
+        self.fileno: int = runner.io_manager._epoll.fileno()
+        self._next_deadline: Callable[[], float] = runner.deadlines.next_deadline
+        self._now = trio.lowlevel.current_clock().current_time
+        self._pass: Any = sys._getframe()
+        while self._pass.f_code.co_name != "unrolled_run":
+            self._pass = self._pass.f_back
+        self.is_last_task()  # raises if it cannot tell
+
+    def is_last_task(self) -> bool:
+        """Whether no other task runs in this pass of the loop. Such tasks are not `ready` any more."""
+        return not self._pass.f_locals["batch"]
+
+    def timer_is_due(self) -> bool:
+        """Whether the deadline of a cancel scope has passed."""
+        return self._next_deadline() <= self._now()
+
+
+def trio_loop() -> TrioLoop | None:
+    """Return the running loop, or None. Then the server works, but single messages cost more."""
+    try:
+        return TrioLoop()
+    except (ImportError, AttributeError, KeyError):
         return None
-    return queue
 
 
 class Poller(Rounds):
@@ -54,12 +82,11 @@ class Poller(Rounds):
 
     async def run_rounds(self) -> None:
         """Call readers until cancelled."""
-        ready = ready_tasks()
-        self.may_spin = len(os.sched_getaffinity(0)) > 1
+        loop = trio_loop()
         try:
             while True:
                 await trio.lowlevel.wait_readable(self.fileno())
-                self.run(ready)
+                self.run(loop if loop is not None and loop.is_last_task() else None)
         finally:
             self.close()
 
@@ -77,6 +104,13 @@ def current_poller() -> Poller | None:
         if poller is not None:
             trio.lowlevel.spawn_system_task(poller.run_rounds)
         return poller
+
+
+def allow_spinning() -> None:
+    """Let the poller of this event loop spin, if others have a processor left meanwhile."""
+    poller = current_poller()
+    if poller is not None:
+        poller.may_spin = usable_processors() >= 2
 
 
 async def read_ready(fd: int, on_readable: OnReadable, turn: Turn) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import time
 from functools import partial
 
 import pytest
@@ -161,12 +162,105 @@ async def test_output_of_a_poll_round_is_sent_at_its_end(nursery):
             each.close()
 
 
-async def test_this_trio_tells_which_tasks_can_run(nursery):
-    ready = poller.ready_tasks()
-    assert ready is not None, "find Trio's run queue again, or lone messages cost a pass of its loop each"
-    assert len(ready) == 0
+async def test_this_trio_tells_what_it_has_to_do(nursery):
+    loop = poller.trio_loop()
+    assert loop is not None, "find the parts of Trio again, or lone messages cost a pass of its loop each"
+    assert len(loop.ready) == 0
     nursery.start_soon(trio.sleep, 0)
-    assert len(ready) == 1
+    assert len(loop.ready) == 1
+    with trio.CancelScope(deadline=trio.current_time() + 1000) as scope:
+        assert not loop.timer_is_due()
+        scope.deadline = trio.current_time() + 0.001
+        time.sleep(0.002)  # Trio must not see the deadline first
+        assert loop.timer_is_due()
+
+
+@needs_poller
+async def test_a_task_of_the_same_pass_waits_for_one_round_at_most(pair):
+    ours, theirs = pair
+    calls = []
+    theirs.send(b"x")
+    async with trio.open_nursery() as busy:
+        busy.start_soon(read_ready, ours.fileno(), lambda: calls.append(None) or len(calls) < 1000, Turn())
+        for _ in range(100):  # Trio runs the tasks of a pass in a random order
+            before = len(calls)
+            await trio.lowlevel.checkpoint()
+            assert len(calls) - before <= 2
+        busy.cancel_scope.cancel()
+
+
+class Passes(trio.abc.Instrument):
+    count = 0
+
+    def before_io_wait(self, timeout):
+        self.count += 1
+
+
+@needs_poller
+async def test_the_poller_stays_while_trio_has_nothing_to_do(pair):
+    ours, theirs = pair
+    passes, seen = Passes(), []
+    trio.lowlevel.add_instrument(passes)
+    theirs.send(b"x")
+
+    def on_readable():
+        time.sleep(0.001)
+        seen.append(passes.count)
+        return len(seen) < 20
+
+    await read_ready(ours.fileno(), on_readable, Turn())
+    assert len(set(seen)) == 1
+
+
+@needs_poller
+async def test_an_event_of_trio_waits_for_one_round_at_most(nursery, pair):
+    ours, theirs = pair
+    calls = []
+    theirs.send(b"x")
+
+    def on_readable():  # never takes what is there
+        calls.append(None)
+        if len(calls) == 5:
+            ours.send(b"y")
+        return True
+
+    async with trio.open_nursery() as busy:
+        busy.start_soon(read_ready, ours.fileno(), on_readable, Turn())
+        await trio.lowlevel.wait_readable(theirs)
+        assert len(calls) <= 7  # Trio may run the poller once more first
+        busy.cancel_scope.cancel()
+
+
+async def spins_for(pair, messages):
+    """Return how often the poller spins while another server sends messages with long pauses."""
+    ours, theirs = pair
+    turn = Turn()
+
+    def on_readable():
+        turn.linger()
+        return ours.recv(1) == b"x"
+
+    async with trio.open_nursery() as readers:
+        readers.start_soon(read_ready, ours.fileno(), on_readable, turn)
+        for _ in range(messages):
+            theirs.send(b"x")
+            await trio.testing.wait_all_tasks_blocked()
+        theirs.send(b".")
+    return current_poller().spins
+
+
+@needs_poller
+async def test_spins_in_vain_become_rare(pair, monkeypatch):
+    monkeypatch.setattr(poller, "usable_processors", lambda: 2)
+    poller.allow_spinning()
+    assert 1 <= await spins_for(pair, 200) <= 10
+
+
+@needs_poller
+async def test_no_spin_under_a_quota_of_less_than_two_processors(pair, monkeypatch):
+    monkeypatch.setattr(poller, "usable_processors", lambda: 1.5)
+    poller.allow_spinning()
+    assert await spins_for(pair, 10) == 0
 
 
 async def test_call_at_rest_comes_once_after_the_reader_in_a_turn(pair, either_way):

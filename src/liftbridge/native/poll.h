@@ -3,6 +3,7 @@
 #define LIFTBRIDGE_POLL_H
 
 #include <errno.h>
+#include <sched.h>
 #include <time.h>
 
 enum { POLL_MOST = 16 };
@@ -11,7 +12,6 @@ enum { POLL_MOST = 16 };
 
 #include <poll.h>
 #include <sys/epoll.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
 enum { POLL_POSSIBLE = 1 };
@@ -25,24 +25,23 @@ static int poll_add(int set, int fd) {
 
 static int poll_remove(int set, int fd) { return epoll_ctl(set, EPOLL_CTL_DEL, fd, NULL); }
 
-/* Waits for at most `ns`. Writes the readable descriptors to `fds`, and returns their number, 0 after an error. */
-static int poll_wait(int set, int *fds, long ns) {
+/* Writes the readable descriptors to `fds`, and returns their number, 0 after an error. */
+static int poll_readable(int set, int *fds) {
     struct epoll_event events[POLL_MOST];
-    struct timespec timeout = {.tv_sec = ns / 1000000000, .tv_nsec = ns % 1000000000};
-    int i, count = -1;
-#ifdef SYS_epoll_pwait2
-    if (ns > 0)
-        count = (int)syscall(SYS_epoll_pwait2, set, events, POLL_MOST, &timeout, NULL, 0);
-#endif
-    if (count < 0) { /* ns is 0, or the kernel does not have this call */
-        struct pollfd any = {.fd = set, .events = POLLIN};
-        if (ns > 0 && ppoll(&any, 1, &timeout, NULL) <= 0)
-            return 0;
-        count = epoll_wait(set, events, POLL_MOST, 0);
-    }
+    int i, count = epoll_wait(set, events, POLL_MOST, 0);
     for (i = 0; i < count; i++)
         fds[i] = events[i].data.fd;
     return count < 0 ? 0 : count;
+}
+
+/* The same after a wait of at most `ns`, which also ends when the descriptor `other` is readable. */
+static int poll_wait(int set, int *fds, long ns, int other, int *other_is_readable) {
+    struct timespec timeout = {.tv_sec = ns / 1000000000, .tv_nsec = ns % 1000000000};
+    struct pollfd both[2] = {{.fd = set, .events = POLLIN}, {.fd = other, .events = POLLIN}};
+    if (ppoll(both, 2, &timeout, NULL) <= 0)
+        return 0;
+    *other_is_readable = both[1].revents != 0;
+    return both[0].revents ? poll_readable(set, fds) : 0;
 }
 
 #else
@@ -58,9 +57,13 @@ static int poll_add(int set, int fd) {
     return poll_create();
 }
 static int poll_remove(int set, int fd) { return poll_add(set, fd); }
-static int poll_wait(int set, int *fds, long ns) {
-    (void)set, (void)fds, (void)ns;
+static int poll_readable(int set, int *fds) {
+    (void)set, (void)fds;
     return 0;
+}
+static int poll_wait(int set, int *fds, long ns, int other, int *other_is_readable) {
+    (void)ns, (void)other, (void)other_is_readable;
+    return poll_readable(set, fds);
 }
 
 #endif

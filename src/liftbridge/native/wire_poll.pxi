@@ -1,12 +1,12 @@
 # The rounds of the poller (poller.py). Included by _wire.pyx.
 #
-# After a single message, its answer often follows soon: a published message comes back from NATS within about 60 us. So
-# after a round, the poller waits for LINGER_NS before it returns to Trio, or for PATIENCE_NS during a sync and after
-# `Turn.linger`. It returns after STAY_NS, and immediately if other tasks are ready to run.
+# A pass of Trio's run loop costs more than a single message, and the next message often follows soon. So after a round,
+# the poller waits for its own sockets and for Trio's together. It returns when Trio has something to do: at once for a
+# task or an event, and within LOOK_NS and a wait for a timer. It also returns after IDLE_NS without data.
 #
-# Waking a processor takes about as long as storing a message. So while a publisher on the direct path sends each
-# message right after the last ack, the poller spins before it sleeps. After a spin without an event it sleeps at once,
-# for twice as many waits as the last time. So other publishers and slow disks cost little.
+# Waking a processor takes about as long as storing a message. So while a publisher sends each message right after the
+# last ack, the poller spins before it sleeps, and yields to other processes meanwhile. After a spin without an event it
+# sleeps at once, for twice as many waits as the last time. So other publishers and slow disks cost little.
 
 cdef extern from "native/poll.h" nogil:
     int POLL_POSSIBLE
@@ -14,16 +14,26 @@ cdef extern from "native/poll.h" nogil:
     int poll_create()
     int poll_add(int set, int fd)
     int poll_remove(int set, int fd)
-    int poll_wait(int set, int* fds, long ns)
+    int poll_readable(int set, int* fds)
+    int poll_wait(int set, int* fds, long ns, int other, bint* other_is_readable)
     long long poll_now()
+    int sched_yield()
 
 cdef enum:
-    LINGER_NS = 100000
-    PATIENCE_NS = 1000000
-    STAY_NS = 2000000
+    IDLE_NS = 1000000
+    LOOK_NS = 1000000
+    # The calls of `Turn.at_rest` are made after a pause of QUIET_NS, or after REST_NS without one.
+    QUIET_NS = 100000
+    REST_NS = 2000000
+    # The longest spins: for a publisher, for another server, and for a sync.
     SPIN_NS = 80000
+    REPLICA_SPIN_NS = 300000
     SYNC_SPIN_NS = 400000
     LONGEST_BACKOFF = 63
+    # A spin that ends so much too late has lost its processor to a busy process, which a sleeping poller would have
+    # preempted. So many waits follow without a spin.
+    DISPLACED_NS = 1000000
+    DISPLACED_BACKOFF = 255
 
 POLLER_POSSIBLE = bool(POLL_POSSIBLE)
 """Whether this system supports `Rounds`."""
@@ -39,14 +49,18 @@ cdef class Rounds:
 
     Attributes:
         syncing: whether a file is being synced. Its end takes longer than an answer of NATS.
-        may_spin: whether another processor can run the publisher meanwhile.
+        may_spin: whether it may wait without sleeping.
+        spins: how often it has done so.
     """
 
     cdef int set
+    cdef int trio_set  # Trio's epoll set
+    cdef bint trio_has_events
     cdef dict readers  # by descriptor: the two callbacks, and the turn
     cdef dict resting  # the turns that have calls for the end of `run`
     cdef public bint syncing
     cdef public bint may_spin
+    cdef readonly uint64_t spins
     cdef bint lingers  # a turn of this run has called `linger`
     cdef bint direct   # a message was stored directly since the last spin without an event
     cdef Backoff for_requests, for_syncs
@@ -84,50 +98,75 @@ cdef class Rounds:
         del self.readers[fd]
         poll_remove(self.set, fd)
 
-    def run(self, ready) -> None:
-        """Call readers until none has data, for at most STAY_NS.
+    def run(self, loop) -> None:
+        """Call readers until Trio has something to do, or none has had data for IDLE_NS.
 
-        `ready` are the tasks of Trio that can run. If it is None, there is only one round.
+        `loop` is a `poller.TrioLoop`. If it is None, there is only one round.
         """
         cdef int[64] fds
-        cdef long timeout = 0
-        cdef long long stayed, began = poll_now()
-        cdef int count
-        self.lingers = False
-        while True:
-            with nogil:
-                count = self.spin(fds) if timeout and self.direct and not self.lingers else 0
-                if not count:
-                    count = poll_wait(self.set, fds, timeout)
-            if not count:
-                break
+        cdef long long now, looked = poll_now(), rested = looked
+        cdef int count = poll_readable(self.set, fds)
+        ready = None if loop is None else loop.ready
+        self.trio_set = -1 if loop is None else loop.fileno
+        self.trio_has_events = self.lingers = False
+        while count:
             self.call(fds, count)
-            stayed = poll_now() - began
-            if ready is None or len(ready) or stayed >= STAY_NS:
+            now = poll_now()
+            if not self.resting or self.syncing or now - rested >= REST_NS:
+                rested = now
+                self.rest()  # during a sync there is time, and it is done before the acks that wait for the disk
+            if ready is None or len(ready) or self.trio_has_events:
                 break
-            if self.syncing:
-                self.rest()  # there is time, and it is done before the acks that wait for the disk
-            timeout = min(PATIENCE_NS, STAY_NS - stayed) if self.syncing or self.lingers else LINGER_NS
+            if now - looked >= LOOK_NS:
+                if loop.timer_is_due():
+                    break
+                looked = now
+            count = self.wait(fds, QUIET_NS if self.resting and not self.lingers else IDLE_NS)
         self.rest()
 
-    cdef int spin(self, int* fds) noexcept nogil:
-        """Wait for events without sleeping, if that has paid off. Returns their number."""
+    cdef int wait(self, int* fds, long ns) noexcept:
+        """Return the number of readable descriptors. It is 0 after `ns`, or if only Trio has events."""
         cdef int count = 0
-        cdef long long until
-        cdef Backoff* backoff = &self.for_syncs if self.syncing else &self.for_requests
-        if not self.may_spin or (self.syncing and self.for_requests.waits):
-            return 0
+        with nogil:
+            if self.may_spin:
+                count = self.spin_if_useful(fds)
+            if not count and not self.trio_has_events:
+                count = poll_wait(self.set, fds, ns, self.trio_set, &self.trio_has_events)
+        return count
+
+    cdef int spin_if_useful(self, int* fds) noexcept nogil:
+        """Spin for what is expected next, if that comes soon. Returns the number of readable descriptors."""
+        if not self.syncing:
+            if self.lingers:
+                return self.spin(fds, REPLICA_SPIN_NS, &self.for_requests)
+            if self.direct:
+                return self.spin(fds, SPIN_NS, &self.for_requests)
+        elif self.direct and not self.lingers and not self.for_requests.waits:
+            return self.spin(fds, SYNC_SPIN_NS, &self.for_syncs)
+        return 0
+
+    cdef int spin(self, int* fds, long ns, Backoff* backoff) noexcept nogil:
+        """Wait for events without sleeping, if that has paid off. Returns their number."""
+        cdef int count
+        cdef long long late, until
         if backoff.left:
             backoff.left -= 1
             return 0
-        until = poll_now() + (SYNC_SPIN_NS if self.syncing else SPIN_NS)
-        while not count and poll_now() < until:
-            count = poll_wait(self.set, fds, 0)
-        if count:
+        until = poll_now() + ns
+        while True:
+            count = poll_wait(self.set, fds, 0, self.trio_set, &self.trio_has_events)
+            late = poll_now() - until
+            if count or self.trio_has_events or late >= 0:
+                break
+            sched_yield()
+        if late >= DISPLACED_NS:
+            backoff.left = DISPLACED_BACKOFF
+        elif count:
             backoff.waits = 0
-        else:
+        elif not self.trio_has_events:
             backoff.left = backoff.waits = min(2 * backoff.waits + 1, LONGEST_BACKOFF)
             self.direct = False
+        self.spins += 1
         return count
 
     cdef int rest(self) except -1:

@@ -96,6 +96,7 @@ ORIGINAL: dict[str, tuple[str, Callable[[Config], object], object]] = {
     "telemetry.interval.seconds": ("60", lambda c: c.telemetry.interval_seconds, 60),
 }
 OURS: dict[str, tuple[str, Callable[[Config], object], object]] = {
+    "busy.polling": ("false", lambda c: c.busy_polling, False),
     "clustering.replica.fill.max.rate": ("7", lambda c: c.clustering.replica_fill_max_rate, 7),
     "logging.format": ("JSON", lambda c: c.logging.format, "json"),
     "clustering.host": ("inner", lambda c: c.clustering.host, "inner"),

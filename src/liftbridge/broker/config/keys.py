@@ -267,6 +267,7 @@ class Config:
     external_addresses: tuple[tuple[str, tuple[str, int]], ...] = _option(values.server_addresses(), ())
     data_dir: Path = _option(cast("Kind[Path]", values.file_path()), DEFAULT_DATA_ROOT / DEFAULT_NAMESPACE)
     metadata_cache_max_age: int = _option(values.duration(SECOND), 2 * MINUTE)
+    busy_polling: bool = _option(values.boolean(), True)
     streams: StreamsConfig = field(default_factory=StreamsConfig)
     clustering: ClusteringConfig = field(default_factory=ClusteringConfig)
     tls: TlsConfig = field(default_factory=TlsConfig)
