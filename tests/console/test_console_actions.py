@@ -37,6 +37,8 @@ EXAMPLES = {
     "set-replicas": {"name": "orders", "replicas": 3},
     "publish": {"stream": "orders", "value": "-it's $HOME", "key": "k", "headers": {"trace": "a b"}},
     "reset-group": {"group": "billing", "stream": "orders", "to": "earliest"},
+    "delete-group": {"group": "-billing"},
+    "publish-again": {"name": "orders", "partition": 1, "offset": 2**40, "to": "retries", "no_ttl": True},
     "drain": {"server": "server 1", "end": True},
     "remove": {"server": "server1"},
     "rebalance": {},

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import json
 import re
 
 import pytest
@@ -21,6 +23,7 @@ PAGES = {
     "streams": "shop-orders",
     "stream?name=shop-orders": "customer-1",
     "stream?name=shop-orders&tab=partitions": "Leader",
+    "stream?name=shop-orders&tab=readers": "shop-readers",
     "stream?name=shop-orders&tab=settings": "Keep messages for",
     "message?stream=shop-orders&partition=0&offset=0": "customer-1",
     "groups": "shop-readers",
@@ -141,6 +144,68 @@ def test_binary_values_are_saved_as_they_are(browser, url, stubs, tmp_path):
         assert download.value.suggested_filename == f"{name}-0-0.bin"
         download.value.save_as(tmp_path / "saved")
     assert (tmp_path / "saved").read_bytes() == value
+
+
+def exported(page, form):
+    page.get_by_label("Format").select_option(form)
+    with page.expect_download() as download:
+        page.get_by_role("dialog").get_by_role("button", name="Export").click()
+    return download.value
+
+
+def test_what_a_search_finds_is_exported(browser, url, stubs):
+    name = create(stubs)
+    values = ["Grüße 😀" * 30_000, "=1+1", "a\nb"]  # the first is cut into several chunks on its way
+    for value in values:
+        publish(stubs, name, value.encode(), key=b"wanted")
+    publish(stubs, name, b"other")
+    with page_of(browser, f"{url}#/stream?name={name}&key=wanted&start=earliest") as page:
+        page.get_by_role("button", name="Export").click()
+        file = exported(page, "jsonl")
+        assert file.suggested_filename == f"{name}.jsonl"
+        assert [json.loads(line)["value"] for line in file.path().read_bytes().splitlines()] == values
+        data = exported(page, "csv").path().read_bytes()
+        assert data.startswith(codecs.BOM_UTF8 + b"stream,partition,")
+        assert all(value.encode() in data for value in (values[0], ",'=1+1,", '"a\nb"'))
+        page.get_by_text("3 messages saved as").wait_for()
+
+
+def test_an_export_that_is_cut_off_saves_nothing(browser, url):
+    half = json.dumps({"text": "{}\n", "count": 1, "scanned": 1}) + "\n"
+    with page_of(browser, f"{url}#/stream?name=shop-orders") as page:
+        page.route(
+            "**/api/export*", lambda route: route.fulfill(body=half, content_type="application/x-ndjson")
+        )
+        page.get_by_role("button", name="Export").click()
+        page.get_by_role("dialog").get_by_role("button", name="Export").click()
+        page.get_by_text("cut off, so nothing is saved").wait_for()
+
+
+def test_a_message_is_published_again(browser, url, stubs):
+    name = create(stubs)
+    publish(stubs, name, b"try me", headers={"Nats-Msg-Id": b"1", "Nats-TTL": b"1h"})
+    with page_of(browser, f"{url}#/stream?name={name}") as page:
+        page.get_by_role("button", name="try me").click()
+        page.get_by_role("button", name="Publish again").click()
+        page.get_by_text("Its time to live, 1h, begins again").wait_for()
+        page.get_by_role("dialog").get_by_role("button", name="Publish", exact=True).click()
+        page.get_by_role("link", name="Show it").click()
+        page.get_by_role("heading", name="Message 1").wait_for()
+    assert [each.value for each in read_all(stubs, name)] == [b"try me"] * 2
+
+
+def test_a_group_is_deleted(browser, url, stubs):
+    name = create(stubs)
+    cursor = {"stream": name, "cursorId": "__group:forgotten"}
+    stubs.SetCursor(api_pb2.SetCursorRequest(offset=0, **cursor), timeout=10)
+    with page_of(browser, f"{url}#/stream?name={name}&tab=readers") as page:
+        page.get_by_role("link", name="forgotten").click()
+        page.get_by_role("button", name="Delete").click()
+        page.get_by_text("liftbridge group delete forgotten").wait_for()
+        page.get_by_role("button", name="Delete for good").click()
+        page.get_by_role("link", name="shop-readers").wait_for()
+        assert not page.get_by_role("link", name="forgotten").count()
+    assert stubs.FetchCursor(api_pb2.FetchCursorRequest(**cursor), timeout=10).offset == -1
 
 
 def test_large_numbers_are_exact_in_every_browser(browser, url, stubs):

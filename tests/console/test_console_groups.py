@@ -45,3 +45,18 @@ def test_a_reset_shows_its_plan_and_does_it(console, billing):
     assert console.get("group", id=billing)["positions"][0]["position"] == 1
     console.do("reset-group", group=billing, stream="invoices", to="4")
     assert console.get("group", id=billing)["positions"][0]["position"] == 3
+
+
+def test_readers_show_that_servers_filter_a_live_view(console, stubs):
+    name = create(stubs, partitions=2)
+    console.do("reset-group", group="watching", stream=name, to="earliest")
+    console.get("news", stream=name, view="1", key="k", exact=1)
+    found = console.get("readers", name=name)
+    assert [(each["kind"], each["partitions"]) for each in found["rows"]] == [
+        ("group", 2),
+        ("subscription", 2),
+    ]
+    assert "filtered" in found["rows"][1]["details"]
+    console.do("delete-group", group="watching")
+    assert console.get("readers", name=name)["found"] == 1
+    console.do("delete-group", 404, group="watching")

@@ -95,6 +95,16 @@ def test_subscriptions_are_listed_while_they_are_open(shared, stubs, client):
     until(lambda: not client.cluster.readers(name).subscriptions)
 
 
+def test_group_leaves_no_cursor_of_its_own(stubs, client):
+    name, group = create(stubs), fresh("group")
+    with client.consumer(group, streams=[name]):
+        pass
+    found = client.cluster.readers(name)
+    assert (list(found.groups), found.cursors) == ([group], {})
+    client.cluster.delete_group(group)
+    assert client.cluster.readers(name) == sync.StreamReaders()
+
+
 @pytest.mark.parametrize("reverse", [False, True])
 def test_subscriber_that_takes_nothing_has_a_lag(shared, stubs, client, reverse):
     name = create(stubs)
@@ -148,6 +158,7 @@ def test_client_gets_what_its_rights_allow(tmp_path):
     ):
         admin.create_stream("s")
         admin.set_cursor("__group:g", "s", 0, 0)
+        admin.set_cursor("__group-begun:g", "s", 0, 1)
         admin.set_cursor("c", "s", 0, 0)
         with admin.subscribe("s"):
             everything, some, nothing = (each.cluster.readers("s") for each in (admin, earlier, guest))

@@ -17,6 +17,7 @@ from typing import Any
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, plain, time_as_text
+from liftbridge.cli.publish_again import add_publish_again
 from liftbridge.cli.session import (
     Parser,
     add_call,
@@ -38,7 +39,7 @@ from liftbridge.cli.stream_contents import (
 )
 from liftbridge.cli.stream_copy import add_copy
 from liftbridge.cli.stream_info import show
-from liftbridge.cli.stream_readers import add_readers
+from liftbridge.cli.stream_readers import show_readers
 from liftbridge.cli.stream_settings import CREATABLE, add_settings
 from liftbridge.cli.values import whole
 from liftbridge.metadata.words import RESERVED_NAMES
@@ -59,7 +60,8 @@ def parser() -> argparse.ArgumentParser:
 
     readers = actions.add_parser("readers", help="show who reads a stream, in each partition")
     _add_name(readers)
-    add_readers(readers)
+    add_partitions(readers)
+    add_call(readers, show_readers)
 
     change = actions.add_parser("edit", help="change settings of a stream")
     _add_name(change)
@@ -74,6 +76,10 @@ def parser() -> argparse.ArgumentParser:
     add_connection(clear)
 
     add_copy(actions.add_parser("copy", help="copy a stream with its offsets, also to another cluster"))
+
+    again = actions.add_parser("publish-again", help="publish a stored message as a new one")
+    _add_name(again)
+    add_publish_again(again)
 
     delete = actions.add_parser("delete", help="delete a stream and its messages")
     _add_name(delete)

@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.output import Output, counted, plain, time_as_text
-from liftbridge.cli.session import add_call
-from liftbridge.cli.values import whole
 
 if TYPE_CHECKING:
     from liftbridge.client import ConsumerPosition, OpenSubscription, StreamReaders
@@ -35,14 +33,8 @@ class Reader(NamedTuple):
     details: str
 
 
-def add_readers(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--partition", "-p", type=whole(0), action="append", default=[], metavar="N", help="(default: all)"
-    )
-    add_call(parser, _show)
-
-
-async def _show(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def show_readers(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    """Print all readers of a stream."""
     found = await client.cluster.readers(options.name, options.partition)
     output.document({"stream": options.name, **readers_document(found)})
     rows = [["-" if cell in (None, "") else cell for cell in row] for row in _rows(found)]

@@ -27,6 +27,9 @@ from liftbridge.client.cluster_groups import (
 from liftbridge.client.errors import NotFoundError, PermissionDeniedError, RpcError, UnsupportedError
 from liftbridge.proto import cluster_pb2
 
+# The cursors of groups: their positions, and the servers' notes of where they have begun.
+_OF_GROUPS = (GROUP_CURSORS, "__group-begun:")
+
 
 @dataclass(frozen=True, slots=True)
 class OpenSubscription:
@@ -146,7 +149,7 @@ class ReaderCalls(GroupCalls):
                 incomplete.append(f"some cursors are not known: {page.problem}")
             for each in page.cursors:
                 wanted = not partitions or each.partition in partitions
-                if wanted and each.offset != -1 and not each.cursor_id.startswith(GROUP_CURSORS):
+                if wanted and each.offset != -1 and not each.cursor_id.startswith(_OF_GROUPS):
                     found[each.cursor_id].append(
                         ConsumerPosition(stream, each.partition, max(each.offset, -1))
                     )

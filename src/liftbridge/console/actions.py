@@ -15,10 +15,14 @@ from datetime import datetime
 from typing import Any
 
 from liftbridge import client as lc
+from liftbridge.cli import publish_again
+from liftbridge.cli.exits import CommandError
+from liftbridge.cli.group_members import delete_group
 from liftbridge.console.answers import RefusedError
 from liftbridge.console.arguments import OFFERED, Arguments, setting, setting_flag
 from liftbridge.console.command_line import Command, Flags, flag, switch
 from liftbridge.console.findings import counted, subject
+from liftbridge.quantities import INT64_MAX
 
 Document = dict[str, object]
 _SHOWN = 200
@@ -221,6 +225,44 @@ async def _publish(client: lc.Client, given: Arguments) -> Document:
     }
 
 
+def _again_command(given: Arguments) -> Command:
+    flags = (
+        ("--partition", str(given.whole("partition"))),
+        *flag("--to", given.text("to", "")),
+        *switch("--no-ttl", given.switch("no_ttl")),
+    )
+    return Command(
+        "stream publish-again", (given.text("name"), str(given.whole("offset", most=INT64_MAX))), flags
+    )
+
+
+async def _prepared(client: lc.Client, given: Arguments) -> publish_again.Again:
+    place = given.text("name"), given.whole("partition"), given.whole("offset", most=INT64_MAX)
+    try:
+        return await publish_again.prepare(
+            client, *place, given.text("to", ""), no_ttl=given.switch("no_ttl")
+        )
+    except CommandError as error:
+        raise RefusedError(404, str(error)) from error
+
+
+async def _again_plan(client: lc.Client, given: Arguments) -> Document:
+    again = await _prepared(client, given)
+    return {
+        "stream": again.stream,
+        "partition": again.partition,
+        "subject": again.subject,
+        "left_out": again.left_out,
+        "ttl": None if again.ttl is None else again.ttl.decode(errors="replace"),
+    }
+
+
+async def _again(client: lc.Client, given: Arguments) -> Document:
+    ack = await publish_again.publish(client, await _prepared(client, given))
+    done = f"Stored in {publish_again.place_of(ack)}"
+    return {"done": done, "stream": ack.stream, "partition": ack.partition, "offset": ack.offset}
+
+
 # -- groups --------------------------------------------------------------------------------------------
 
 
@@ -244,6 +286,13 @@ async def _changed_positions(client: lc.Client, given: Arguments, *, dry_run: bo
 async def _reset(client: lc.Client, given: Arguments) -> Document:
     found = await _changed_positions(client, given, dry_run=False)
     return {"done": f"Group {given.text('group')} continues at its new positions", **found}
+
+
+async def _delete_group(client: lc.Client, given: Arguments) -> Document:
+    name = given.text("group")
+    if not await delete_group(client, name):
+        raise RefusedError(404, f"there is no group {name!r}", "It may have been deleted meanwhile.")
+    return {"done": f"Group {name} is deleted"}
 
 
 # -- servers -------------------------------------------------------------------------------------------
@@ -328,7 +377,9 @@ ACTIONS: dict[str, Action] = {
     "add-partitions": Action(_counting("cluster partitions", "partitions"), _add_partitions),
     "set-replicas": Action(_counting("cluster replicas", "replicas"), _replicas),
     "publish": Action(_publish_command, _publish, shows=False),
+    "publish-again": Action(_again_command, _again, _again_plan, shows=False),
     "reset-group": Action(_reset_command, _reset, _changed_positions),
+    "delete-group": Action(lambda given: Command("group delete", (given.text("group"),)), _delete_group),
     "drain": Action(_server_command("cluster drain"), _drain),
     "remove": Action(_server_command("cluster remove"), _remove),
     "rebalance": Action(

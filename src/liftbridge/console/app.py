@@ -36,10 +36,13 @@ from liftbridge.console.answers import RefusedError, answer, document_of, refuse
 from liftbridge.console.arguments import Arguments
 from liftbridge.console.descriptors import decoded, types_in
 from liftbridge.console.events import page
+from liftbridge.console.export import MAX_MESSAGES, Export
+from liftbridge.console.export_formats import FORMATS
 from liftbridge.console.groups import Groups
 from liftbridge.console.guard import Guard, secrets_of
 from liftbridge.console.messages import MAX_PARTITIONS, Wanted, browse, one
 from liftbridge.console.overview import health_document, overview_document, servers_of
+from liftbridge.console.readers import readers_document
 from liftbridge.console.shown import Filter, message_document, place_of
 from liftbridge.console.streams import (
     Oldest,
@@ -128,6 +131,8 @@ class Pages:
             Route("/api/overview", self.overview),
             Route("/api/streams", self.streams),
             Route("/api/stream", self.stream),
+            Route("/api/readers", self.readers),
+            Route("/api/export", self.export),
             Route("/api/messages", self.messages),
             Route("/api/message", self.message),
             Route("/api/tail", self.tail),
@@ -230,21 +235,37 @@ class Pages:
             }
         )
 
+    async def readers(self, request: Request) -> Response:
+        return answer(await readers_document(self._watch.client, text_of(request, "name"), **_rows(request)))
+
     # -- messages --------------------------------------------------------------------------------------
 
     async def messages(self, request: Request) -> Response:
+        return answer(await browse(self._watch.client, await self._search_of(request, 50, MOST_ROWS)))
+
+    async def export(self, request: Request) -> Response:
+        """All that a search finds, as the pieces of a file."""
+        name = text_of(request, "format")
+        if name not in FORMATS:
+            raise RefusedError(400, f"there is no format {name[:40]!r}; there are {', '.join(FORMATS)}")
+        wanted = await self._search_of(request, MAX_MESSAGES, MAX_MESSAGES)
+        wanted.check_partitions()
+        return cast(
+            "Response", Export(self._watch.client, wanted, FORMATS[name](), request.scope["still_allowed"])
+        )
+
+    async def _search_of(self, request: Request, count: int, most: int) -> Wanted:
         stream, partitions = await self._partitions_of(request)
         behind, start = text_of(request, "behind", ""), text_of(request, "start", "latest")
-        wanted = Wanted(
+        return Wanted(
             stream,
             partitions,
             backward=whole_of(request, "back", 0, most=1) == 1,
             start=_start_of(start),
             behind=place_of(behind) if behind else None,
-            count=whole_of(request, "count", 50, 1, MOST_ROWS),
+            count=whole_of(request, "count", count, 1, most),
             filter=_filter_of(request),
         )
-        return answer(await browse(self._watch.client, wanted))
 
     async def _partitions_of(self, request: Request) -> tuple[str, list[int]]:
         """The stream and the partitions that a request names; all of them without `partition`."""

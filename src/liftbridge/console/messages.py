@@ -21,7 +21,7 @@ from operator import itemgetter
 import anyio
 
 from liftbridge import client as lc
-from liftbridge.client import Message, Progress, StartPosition, Timestamp
+from liftbridge.client import Message, Progress, StartPosition, StopPosition, Timestamp
 from liftbridge.console.answers import RefusedError, explained
 from liftbridge.console.shown import PREVIEW, Filter, Place, message_document
 
@@ -63,6 +63,21 @@ class Wanted:
         # Messages of the same time are in the order of their partitions.
         return Timestamp(behind.time + (partition < behind.partition))
 
+    def subscription(self, client: lc.Client, partition: int, start: StartPosition) -> lc.Subscription:
+        """Reads a partition to one of its ends. Its server applies what it can of the filter."""
+        stop: StopPosition = None if self.backward else "latest"
+        only = self.filter.in_server()
+        return client.subscribe(self.stream, partition, start=start, stop=stop, reverse=self.backward, **only)
+
+    def check_partitions(self) -> None:
+        """Raise RefusedError if they are too many."""
+        if len(self.partitions) > MAX_PARTITIONS:
+            raise RefusedError(
+                400,
+                f"{len(self.partitions):,} partitions cannot be read together; {MAX_PARTITIONS} are the most",
+                "Choose one partition.",
+            )
+
     def is_behind(self, place: Place) -> bool:
         """Whether a message belongs to this page or a later one: a search by time may begin too early."""
         if self.behind is not None:
@@ -89,12 +104,7 @@ class _Part:
 
 async def browse(client: lc.Client, wanted: Wanted) -> dict[str, object]:
     """Read a page. Raises RefusedError for too many partitions, or when the only one cannot be read."""
-    if len(wanted.partitions) > MAX_PARTITIONS:
-        raise RefusedError(
-            400,
-            f"{len(wanted.partitions):,} partitions cannot be read together; {MAX_PARTITIONS} are the most",
-            "Choose one partition.",
-        )
+    wanted.check_partitions()
     parts = {number: _Part() for number in wanted.partitions}
     limit = anyio.CapacityLimiter(AT_A_TIME)
     async with anyio.create_task_group() as tasks:
@@ -111,14 +121,7 @@ async def _read(
     if start is None:
         part.complete = True
         return
-    subscription = client.subscribe(
-        wanted.stream,
-        number,
-        start=start,
-        stop=None if wanted.backward else "latest",
-        reverse=wanted.backward,
-        **wanted.filter.in_server(),
-    )
+    subscription = wanted.subscription(client, number, start)
     with anyio.CancelScope(deadline=deadline):
         async with limit:
             try:

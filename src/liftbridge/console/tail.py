@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import anyio
 import anyio.abc
@@ -187,20 +188,13 @@ class Tail:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the lines until the browser goes away, or its user may not see them any more."""
-        headers = [
-            (b"content-type", b"application/x-ndjson"),
-            (b"cache-control", b"no-store"),
-            (b"x-accel-buffering", b"no"),  # nginx passes each line on at once
-        ]
-        await send({"type": "http.response.start", "status": 200, "headers": headers})
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._feed.run)
-            tasks.start_soon(self._write, send, tasks.cancel_scope)
-            while (await receive())["type"] != "http.disconnect":
-                pass
-            tasks.cancel_scope.cancel()
+        await send_lines(receive, send, self._feed_for_ever, partial(self._write, send))
 
-    async def _write(self, send: Send, scope: anyio.CancelScope) -> None:
+    async def _feed_for_ever(self) -> None:
+        await self._feed.run()
+        await anyio.sleep_forever()  # all partitions have ended, and the reasons are still to be sent
+
+    async def _write(self, send: Send) -> None:
         await self._feed.wait_opened()
         while self._still_allowed():
             body = json.dumps(self._feed.take(), separators=(",", ":")).encode() + b"\n"
@@ -212,5 +206,25 @@ class Tail:
                     await self._feed.wait()
                 if not limit.cancelled_caught:
                     break
-        await send({"type": "http.response.body", "body": b"", "more_body": False})
-        scope.cancel()
+
+
+async def send_lines(receive: Receive, send: Send, *works: Callable[[], Awaitable[None]]) -> None:
+    """Answer with lines of JSON that `works` send, until one of them returns or the browser goes away."""
+
+    async def run(work: Callable[[], Awaitable[None]]) -> None:
+        await work()
+        tasks.cancel_scope.cancel()
+
+    headers = [
+        (b"content-type", b"application/x-ndjson"),
+        (b"cache-control", b"no-store"),
+        (b"x-accel-buffering", b"no"),  # nginx passes each line on at once
+    ]
+    await send({"type": "http.response.start", "status": 200, "headers": headers})
+    async with anyio.create_task_group() as tasks:
+        for work in works:
+            tasks.start_soon(run, work)
+        while (await receive())["type"] != "http.disconnect":
+            pass
+        tasks.cancel_scope.cancel()
+    await send({"type": "http.response.body", "body": b"", "more_body": False})

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 import trio
 
 from liftbridge.broker.api.group_admin import describe_members, describe_position, handled
+from liftbridge.broker.api.group_starts import BEGUN_CURSORS
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
 from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
 from liftbridge.broker.api.server_health import ServerHealth
@@ -51,6 +52,8 @@ class _Positions:
         """Keep a position if it is of this kind. Returns False if there is no room for it."""
         if cursor.offset == NONE_SET or cursor.cursor_id.startswith(GROUP_CURSORS) != self.of_groups:
             return True
+        if cursor.cursor_id.startswith(BEGUN_CURSORS):
+            return True  # a note of the servers, which has no offset
         if self.count == MAX_POSITIONS:
             return False
         self.count += 1

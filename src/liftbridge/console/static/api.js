@@ -14,6 +14,8 @@ export class Refused extends Error {
   }
 }
 
+const silence = () => new Refused(0, "The console does not answer.", "Check that `liftbridge console` runs.");
+
 let onLoggedOut = () => {};
 
 export function whenLoggedOut(act) {
@@ -36,20 +38,24 @@ async function ask(url, options = {}) {
     text = await response.text();
   } catch (error) {
     if (given?.aborted) throw error;
-    throw new Refused(0, "The console does not answer.", "Check that `liftbridge console` runs.");
+    throw silence();
   } finally {
     clearTimeout(timer);
     given?.removeEventListener("abort", end);
   }
   const found = parsed(text);
   if (response.ok && found) return found;
+  throw refusal(url, response, found);
+}
+
+function refusal(url, response, found) {
   if (!found?.error) {
     // Pages of a proxy, and of its login.
     const advice = response.ok ? "Reload the page: you may have to log in again." : "Check that `liftbridge console` runs behind it.";
-    throw new Refused(response.status, `A proxy has answered instead of the console, with ${response.status}.`, advice);
+    return new Refused(response.status, `A proxy has answered instead of the console, with ${response.status}.`, advice);
   }
   if (response.status === 401 && !url.endsWith("login")) onLoggedOut(found.error);
-  throw new Refused(response.status, found.error, found.advice);
+  return new Refused(response.status, found.error, found.advice);
 }
 
 function parsed(text) {
@@ -62,6 +68,26 @@ function parsed(text) {
 
 export function get(url, signal) {
   return ask(url, { signal });
+}
+
+// The objects in the lines of a long answer, as they come. It ends early if the connection is lost or stays silent.
+export async function* lines(url, signal) {
+  const response = await fetch(url, { signal, headers: HEADERS }).catch(() => {
+    throw silence();
+  });
+  if (!response.headers.get("content-type")?.includes("ndjson")) throw refusal(url, response, parsed(await response.text()));
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let begun = "";
+  for (;;) {
+    const timer = setTimeout(() => reader.cancel(), SECONDS * 1000);
+    const { value, done } = await reader.read().catch(() => ({ done: true }));
+    clearTimeout(timer);
+    if (done) return;
+    const parts = value.split("\n");
+    parts[0] = begun + parts[0];
+    begun = parts.pop();
+    yield* parts.map((line) => JSON.parse(line));
+  }
 }
 
 export function post(url, body = {}, signal) {

@@ -93,7 +93,18 @@ function ResetGroup({ group, session, onClose, onDone }) {
   </${Change}>`;
 }
 
+function DeleteGroup({ group, session, onClose }) {
+  return html`<${Change} title=${`Delete ${group.id}?`} action="delete-group" given=${{ group: group.id }} session=${session} danger
+    ready=${group.members === 0} button="Delete for good" onClose=${onClose} onDone=${() => go("groups")}>
+    ${group.members > 0
+      ? html`<p>The group has ${plural(group.members, "member")}, which would store its positions again. Stop them first.</p>`
+      : html`<p>Its positions in ${plural(group.streams.length, "stream")} are deleted. The messages stay. A member that joins
+          later begins where it asks to, so it may miss messages or get them again.</p>`}
+  </${Change}>`;
+}
+
 export function Group({ at, session }) {
+  const [deleting, setDeleting] = useState(false);
   const [resetting, setResetting] = useState(false);
   const first = Number(at.first) || 0;
   const state = useData(path("group", { id: at.id, first, count: ROWS }), { every: 3000 });
@@ -102,7 +113,8 @@ export function Group({ at, session }) {
     <${Loaded} state=${state}>${({ group, members, positions, found, lags }) => html`
       <header class="page"><div><h1>${group.id}</h1>
         <p>${plural(group.members, "member")}${group.coordinator && `, coordinated by ${group.coordinator}`}</p></div>
-        <button type="button" onClick=${() => setResetting(true)}>Reset positions</button></header>
+        <button type="button" onClick=${() => setResetting(true)}>Reset positions</button>
+        <button type="button" onClick=${() => setDeleting(true)}>Delete</button></header>
       <${Card} title=${`Lag: ${whole(group.lag)} ${group.lag === 1 ? "message" : "messages"}`}>
         <${Chart} data=${lags} series=${LAG} format=${short} label="Lag of the group" /></${Card}>
       <${Card} title="Members" flush>${members.length
@@ -118,6 +130,7 @@ export function Group({ at, session }) {
           <td class="number medium">${each.end === -1 ? "–" : whole(each.end)}</td>
           <td class="number">${whole(each.lag)}</td><td class="wide">${each.member || "–"}</td></tr>`)}</tbody></table></${Card}>
       <${Pager} first=${first} count=${ROWS} found=${found} onPage=${(start) => go("group", { ...at, first: start }, { replace: true })} />
+      ${deleting && html`<${DeleteGroup} group=${group} session=${session} onClose=${() => setDeleting(false)} />`}
       ${resetting && html`<${ResetGroup} group=${group} session=${session} onClose=${() => setResetting(false)} onDone=${state.reload} />`}
     `}</${Loaded}>`;
 }

@@ -1,7 +1,8 @@
 // One message in full, at an address that a colleague can open.
+import { PublishAgain } from "./again.js";
 import { get, path, useData } from "./api.js";
 import { bytes, whole } from "./format.js";
-import { html, useEffect } from "./lib.js";
+import { html, useEffect, useState } from "./lib.js";
 import { go, link } from "./route.js";
 import { Card, Copy, Icon, Loaded, tell, Time } from "./ui.js";
 import { Value } from "./values.js";
@@ -15,7 +16,8 @@ export function Short({ value }) {
   return html`<span class="muted" title="not text">${hex}${binary.length > 48 && " …"}</span>`;
 }
 
-export function Details({ message, stream }) {
+export function Details({ message, stream, session }) {
+  const [again, setAgain] = useState(false);
   const facts = [
     ["Stored", html`<${Time} at=${message.time} fraction />`],
     ["Subject", message.subject],
@@ -30,10 +32,12 @@ export function Details({ message, stream }) {
       </tbody></table>`}
     <${Value} key=${`${message.partition}/${message.offset}`} value=${message.value} stream=${stream}
       name=${`${stream}-${message.partition}-${message.offset}${message.value.text == null ? ".bin" : ".txt"}`} />
+    <div class="tools"><button type="button" onClick=${() => setAgain(true)}>Publish again</button></div>
+    ${again && html`<${PublishAgain} ...${{ stream, message, session }} onClose=${() => setAgain(false)} />`}
   `;
 }
 
-export function MessagePage({ at }) {
+export function MessagePage({ at, session }) {
   const { stream, partition, offset } = at;
   const state = useData(path("message", { stream, partition, offset }));
   // Many offsets in a row may have no message: compaction, expiry and purges leave gaps.
@@ -72,7 +76,7 @@ export function MessagePage({ at }) {
     <${Loaded} state=${state}>${(message) => html`
       ${message.offset !== Number(offset) && html`<p class="missing">Message ${whole(Number(offset))} is gone. This is the next
         one, ${whole(message.offset)}.</p>`}
-      <${Card}><${Details} message=${message} stream=${stream} /></${Card}>
+      <${Card}><${Details} message=${message} stream=${stream} session=${session} /></${Card}>
     `}</${Loaded}>
   `;
 }

@@ -1,5 +1,6 @@
 // The messages of a stream: from any place, in both directions, filtered, or live.
 import { get, path } from "./api.js";
+import { Export } from "./export.js";
 import { plural, whole } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 import { go, link } from "./route.js";
@@ -85,12 +86,14 @@ function useTail(wanted, live, again) {
   return state;
 }
 
-function Row({ message, stream, several, open: shown, onOpen }) {
+function Row({ message, stream, session, several, open: shown, onOpen }) {
   const [full, setFull] = useState(null);
   useEffect(() => {
     if (!shown || full) return;
     const { partition, offset } = message;
-    get(path("message", { stream, partition, offset })).then(setFull, (error) => setFull({ error }));
+    // The console answers with the next message if this one is gone.
+    const take = (found) => setFull(found.offset === offset ? found : { error: new Error("This message is gone.") });
+    get(path("message", { stream, partition, offset })).then(take, (error) => setFull({ error }));
   }, [shown]);
   const where = several ? `${message.partition} / ${whole(message.offset)}` : whole(message.offset);
   return html`<li class=${shown ? "open" : ""}>
@@ -105,7 +108,7 @@ function Row({ message, stream, several, open: shown, onOpen }) {
       <p class="crumbs"><a href=${link("message", { stream, partition: message.partition, offset: message.offset })}>
         Link to this message</a></p>
       ${full?.error && html`<${Problem} error=${full.error} />`}
-      ${full && !full.error && html`<${Details} message=${full} stream=${stream} />`}
+      ${full && !full.error && html`<${Details} message=${full} stream=${stream} session=${session} />`}
     </div>`}
   </li>`;
 }
@@ -149,7 +152,8 @@ function local(text) {
   return new Date(time.getTime() - time.getTimezoneOffset() * 60000).toISOString().slice(0, 19);
 }
 
-export function Messages({ at, stream }) {
+export function Messages({ at, stream, session }) {
+  const [exporting, setExporting] = useState(false);
   const [opened, setOpened] = useState("");
   const [more, setMore] = useState(FILTERS.slice(1).some((name) => at[name]));
   const change = (changes) => go("stream", { ...at, ...changes }, { replace: true });
@@ -159,7 +163,8 @@ export function Messages({ at, stream }) {
   const exact = at.match !== "part"; // servers check exact filters, which is much faster
   const where = { stream: stream.name, partition: at.partition || "", ...filter, exact };
   const backward = !at.start;
-  const pages = usePages({ ...where, start: at.start || "latest", back: backward });
+  const search = { ...where, start: at.start || "latest", back: backward };
+  const pages = usePages(search);
   const tail = useTail(where, live, pages.again);
   const seen = new Set(tail.rows.map(idOf));
   const rows = [...tail.rows, ...pages.rows.filter((message) => !seen.has(idOf(message)))];
@@ -177,7 +182,9 @@ export function Messages({ at, stream }) {
       <button type="button" aria-expanded=${more} onClick=${() => setMore(!more)}>Filters</button>
       <button type="button" class="live" aria-pressed=${live}
         onClick=${() => change({ live: !live, start: "" })}><i></i>Live</button>
+      <button type="button" onClick=${() => setExporting(true)}>Export</button>
     </div>
+    ${exporting && html`<${Export} wanted=${search} onClose=${() => setExporting(false)} />`}
     ${more && html`<div class="tools filters">
       <${Search} value=${at.key} label="Key" placeholder=${exact ? "Key" : "Key contains"} onSearch=${(key) => change({ key })} />
       <${Search} value=${at.subject} label="Subject" placeholder="Subject, such as orders.*" onSearch=${(subject) => change({ subject })} />
@@ -194,7 +201,7 @@ export function Messages({ at, stream }) {
       ? html`<${Problem} error=${pages.error} again=${pages.again} />`
       : rows.length > 0
         ? html`<ol class="messages card flush">${rows.map((message) => html`<${Row} key=${idOf(message)} message=${message} stream=${stream.name}
-            several=${!single} open=${opened === idOf(message)}
+            session=${session} several=${!single} open=${opened === idOf(message)}
             onOpen=${() => setOpened(opened === idOf(message) ? "" : idOf(message))} />`)}</ol>`
         : pages.busy
           ? html`<${Loading}>Reading …</${Loading}>`

@@ -1,16 +1,17 @@
-// One stream: its messages, its partitions, its settings, and what can be done with it.
+// One stream: its messages, its partitions, its readers, its settings, and what can be done with it.
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
 import { Ask, DeleteStream, EditStream, Publish, PurgeStream, SetNumber } from "./forms.js";
 import { ago, bytes, plural, rate, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { Messages } from "./messages.js";
+import { Readers } from "./readers.js";
 import { go, link } from "./route.js";
 import { StreamMarks } from "./streams.js";
 import { Ago, Badge, Card, Icon, Loaded, Pager, Tabs, Time } from "./ui.js";
 
 const ROWS = 50;
-const TABS = [["messages", "Messages"], ["partitions", "Partitions"], ["settings", "Settings"]];
+const TABS = [["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Readers"], ["settings", "Settings"]];
 
 function Fact({ name, children }) {
   return html`<div><dt>${name}</dt><dd>${children}</dd></div>`;
@@ -175,7 +176,8 @@ export function Stream({ at, session }) {
       ${row.problem && html`<p class="finding bad one"><${Icon} name="alert" />${row.problem}</p>`}
       <${Facts} row=${row} />
       <${Tabs} tabs=${TABS} chosen=${tab} href=${(key) => link("stream", { name: row.name, tab: key === "messages" ? "" : key })} />
-      ${tab === "messages" && html`<${Messages} key=${`${row.name}/${changes}`} at=${at} stream=${row} />`}
+      ${tab === "messages" && html`<${Messages} key=${`${row.name}/${changes}`} at=${at} stream=${row} session=${session} />`}
+      ${tab === "readers" && html`<${Readers} key=${row.name} at=${at} />`}
       ${onPartitions && html`<${Traffic} data=${data.traffic} />
         <${Partitions} data=${data} at=${at} name=${row.name} />`}
       ${tab === "settings" && html`<${Settings} data=${data} actions=${!row.internal && html`<button type="button" onClick=${() => setAsked("edit")}>Edit settings</button>`} />`}

@@ -49,6 +49,15 @@ export function Copy({ text, label = "Copy" }) {
   </button>`;
 }
 
+// Saves texts and bytes as one file.
+export function save(pieces, name) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob(pieces));
+  link.download = name;
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(link.href), 60000);
+}
+
 export function Command({ line }) {
   if (!line) return null;
   return html`<div class="command"><code>${line}</code><${Copy} text=${line} label="Copy the command" /></div>`;

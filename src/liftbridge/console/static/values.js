@@ -2,7 +2,7 @@
 import { path, post } from "./api.js";
 import { sentence } from "./change.js";
 import { html, useEffect, useMemo, useState } from "./lib.js";
-import { Copy, Icon, tell } from "./ui.js";
+import { Copy, Icon, save, tell } from "./ui.js";
 
 const CHILDREN = 100; // of an object or a list at first
 const HEX_BYTES = 4096;
@@ -139,15 +139,6 @@ function Protobuf({ value, stream }) {
 
 // -- all together -------------------------------------------------------------------------------------------------
 
-// Saves the bytes as they are, which no text could hold for an image or a compressed value.
-function save(value, name) {
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(new Blob([bytesOf(value)]));
-  link.download = name;
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), 60000);
-}
-
 export function Value({ value, stream, name }) {
   const json = useMemo(() => (value.text == null ? undefined : parsed(value.text)), [value]);
   const forms = [json !== undefined && "JSON", value.text != null && "Text", "Hex", "Protobuf"].filter(Boolean);
@@ -160,7 +151,7 @@ export function Value({ value, stream, name }) {
       <span class="gap"></span>
       ${value.text != null && html`<${Copy} text=${value.text} label="Copy the value" />`}
       <button type="button" class="quiet square" title="Save the value" aria-label="Save the value"
-        onClick=${() => save(value, name)}><${Icon} name="save" /></button>
+        onClick=${() => save([bytesOf(value)], name)}><${Icon} name="save" /></button>
     </div>
     ${form === "JSON" && html`<div class="value"><${Json} value=${json} /></div>`}
     ${form === "Text" && html`<pre class="value">${value.text || html`<span class="muted">empty</span>`}</pre>`}

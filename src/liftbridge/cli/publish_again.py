@@ -1,0 +1,143 @@
+"""`liftbridge stream publish-again`, also for the console: publishes a stored message as a new one.
+
+Key, value and headers stay, byte for byte. Headers that were about the first publish are left out: with its
+`Nats-Msg-Id`, the leader would take the message for a duplicate, and its conditions hold no more. The client
+gives the message a producer number of its own. A time to live begins again.
+
+Invariant: the message keeps its subject only if the target records that subject. A copy of a stream has the
+subjects of the original, and a message must not get there by mistake.
+
+Tests: tests/console/test_console_publish_again.py.
+"""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING, NamedTuple
+
+from liftbridge.cli.deferred import lc
+from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.messages import ADDED_HEADERS
+from liftbridge.cli.output import Output, listed, plain
+from liftbridge.cli.session import add_call, completes
+from liftbridge.cli.values import MAX_OFFSET, argument, check_text, whole
+
+if TYPE_CHECKING:
+    from liftbridge.client import Ack, Message, StreamInfo
+
+_TTL = "nats-ttl"  # servers take it in any case
+_ID = "Nats-Msg-Id"
+_CONDITIONS = "Nats-Expected-"
+
+
+class Again(NamedTuple):
+    """What is going to be published."""
+
+    message: Message
+    """With the headers that it gets."""
+    stream: str
+    partition: int
+    subject: str
+    """Empty for that of the partition."""
+    left_out: list[str]
+    """Names of headers."""
+    ttl: bytes | None
+    """The time to live that the stored message has."""
+
+
+def add_publish_again(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("offset", type=whole(0, MAX_OFFSET), help="offset of the message")
+    parser.add_argument(
+        "--partition", "-p", type=whole(0), metavar="N", help="its partition, if the stream has several"
+    )
+    to = parser.add_argument(
+        "--to", type=argument(check_text), default="", metavar="STREAM", help="publish it to another stream"
+    )
+    completes(to, "stream")
+    parser.add_argument("--no-ttl", action="store_true", help="leave out its header Nats-TTL")
+    add_call(parser, _command)
+
+
+async def _command(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    partition = options.partition
+    if partition is None and (count := len((await client.stream(options.name)).partitions)) > 1:
+        text = f"stream {options.name!r} has {count} partitions: name one with --partition"
+        raise CommandError(text, Exit.USAGE)
+    again = await prepare(
+        client, options.name, partition or 0, options.offset, options.to, no_ttl=options.no_ttl
+    )
+    ack = await publish(client, again)
+    without = f", without {listed(again.left_out)}" if again.left_out else ""
+    output.result(
+        f"stored in {plain(place_of(ack))}{without}",
+        {"stream": ack.stream, "partition": ack.partition, "offset": ack.offset, "left_out": again.left_out},
+    )
+
+
+async def prepare(
+    client: lc.Client, stream: str, partition: int, offset: int, to: str, *, no_ttl: bool
+) -> Again:
+    """Read a message, and decide how it is published. `to` is empty for the same stream.
+
+    Raises CommandError if there is no such message, and the errors of the client.
+    """
+    message = await _read(client, stream, partition, offset)
+    target = await client.stream(to or stream)
+    if target.name != stream:
+        partition = lc.partition_of_key(message.key, len(target.partitions)) if message.key else 0
+    own = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
+    left_out = sorted(
+        name
+        for name in own
+        if name == _ID or name.startswith(_CONDITIONS) or (no_ttl and name.lower() == _TTL)
+    )
+    return Again(
+        message._replace(headers={name: value for name, value in own.items() if name not in left_out}),
+        target.name,
+        partition,
+        message.subject if _keeps_subject(message, target, partition) else "",
+        left_out,
+        next((value for name, value in own.items() if name.lower() == _TTL), None),
+    )
+
+
+async def publish(client: lc.Client, again: Again) -> Ack:
+    """Publish a message. Through a subject, the ack may be that of another stream that records it, too."""
+    value, key, headers = again.message.value, again.message.key, again.message.headers
+    if again.subject:
+        ack = await client.publish_to_subject(again.subject, value, key=key, headers=headers)
+    else:
+        ack = await client.publish(again.stream, value, key=key, headers=headers, partition=again.partition)
+    assert ack is not None, "the ack policy asks for one"
+    return ack._replace(partition=again.partition) if ack.stream == again.stream else ack
+
+
+def place_of(ack: Ack) -> str:
+    """Say where a message is stored."""
+    if ack.partition < 0:
+        return f"the streams that record {ack.subject}; stream {ack.stream} has it at offset {ack.offset}"
+    return f"partition {ack.partition} of stream {ack.stream} at offset {ack.offset}"
+
+
+async def _read(client: lc.Client, stream: str, partition: int, offset: int) -> Message:
+    if offset <= (await client.partition(stream, partition)).high_watermark:
+        # In reverse, an offset in front of the oldest message is no error: the server begins at that one.
+        async with client.subscribe(stream, partition, start=offset, stop=offset, reverse=True) as messages:
+            async for message in messages:
+                if message.offset == offset:
+                    return message
+    where = f"partition {partition} of stream {stream!r}"
+    text = f"{where} has no message {offset}: it has expired, was removed, or is still to come"
+    raise CommandError(text, Exit.NOT_FOUND)
+
+
+def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool:
+    """Whether the message has to be published on its subject, because a publish to the partition would give
+    it another one. A paused or read-only partition is asked by name: it resumes, or tells the reason."""
+    from liftbridge.client.filters import Filter
+
+    recorded = [f"{each}.{partition}" if partition else each for each in (target.subject,)]
+    state = target.partitions[partition]
+    if message.subject == recorded[0] or state.paused or state.readonly:
+        return False
+    return Filter.of(recorded).passes(message)
