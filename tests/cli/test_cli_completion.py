@@ -54,7 +54,7 @@ for word in "${COMPREPLY[@]}"; do printf '%s\\n' "$word"; done"""
 def test_bash_completes_commands_flags_and_values(folder, shared):
     assert {"stream", "publish", "completion", "log", "dev"} <= set(bash(folder, "liftbridge", ""))
     assert bash(folder, "liftbridge", "str") == ["stream"]
-    assert bash(folder, "liftbridge", "stream", "re") == ["resume", "readonly"]
+    assert bash(folder, "liftbridge", "stream", "re") == ["readers", "resume", "readonly"]
     assert bash(folder, "liftbridge", "stream", "create", "--compression", "") == ["none", "lz4", "zstd"]
     assert bash(folder, "liftbridge", "stream", "create", "--compression", "=", "l") == ["lz4"]
     assert bash(folder, "liftbridge", "stream", "create", "--compression", "=") == ["none", "lz4", "zstd"]
