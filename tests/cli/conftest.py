@@ -1,5 +1,7 @@
 """One server for the tests that only need names of their own."""
 
+import os
+
 import pytest
 from cli_support import CONFIG
 from harness import Server
@@ -16,3 +18,22 @@ def shared(tmp_path_factory):
 def stubs(shared):
     """grpcio stubs for the server, to check results independently of the client that commands use."""
     return shared.api()
+
+
+@pytest.fixture(scope="package")
+def s3_running():
+    from s3_server import S3  # moto takes a second to import
+
+    with S3() as running:
+        yield running
+
+
+@pytest.fixture
+def s3(s3_running, monkeypatch):
+    """An S3 server, which is the only object storage that this process and its commands know."""
+    for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    for name, text in s3_running.variables.items():
+        monkeypatch.setenv(name, text)
+    s3_running.reset()
+    return s3_running

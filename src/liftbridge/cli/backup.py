@@ -11,6 +11,8 @@ Streams may be deleted, and servers may fail, while a backup runs. That costs th
 read any more. It names each gap, in the file too. With --all, a stream that was deleted is no fault. With any
 other gap the file gets another name, so that it never replaces one that has more.
 
+`object_backups/` builds on `Backup` for backups in object storage.
+
 Tests: tests/cli/test_cli_backup.py.
 """
 
@@ -31,9 +33,10 @@ from liftbridge.cli.backup_file import BackupFileError, BackupWriter, Writable, 
 from liftbridge.cli.deferred import api_pb2, backup_pb2, lc, trio
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.messages import ADDED_HEADERS
+from liftbridge.cli.object_backups import is_url
 from liftbridge.cli.output import Output, note, plain
 from liftbridge.cli.session import Parser, add_connection, completes, run
-from liftbridge.cli.values import argument, check_text
+from liftbridge.cli.values import argument, check_text, whole
 from liftbridge.metadata.words import RESERVED_NAMES
 from liftbridge.private_files import open_private
 
@@ -50,7 +53,8 @@ AGAIN_SECONDS = 0.1
 def parser() -> argparse.ArgumentParser:
     top = Parser(
         prog="liftbridge backup",
-        description="Write streams to a file: messages, settings, and positions of consumers and groups.",
+        description="Write streams to a file or to object storage: messages, settings, and positions of "
+        "consumers and groups.",
         epilog="`liftbridge restore FILE` brings them back.",
     )
     completes(
@@ -62,10 +66,19 @@ def parser() -> argparse.ArgumentParser:
     top.add_argument("--all", action="store_true", help="all streams")
     completes(
         top.add_argument(
-            "--output", "-o", metavar="FILE", required=True, help="the file to write; - for standard output"
+            "--output",
+            "-o",
+            metavar="FILE",
+            required=True,
+            help="the file to write, - for standard output, or s3://BUCKET/PATH for incremental backups",
         ),
         "file",
     )
+    stored = top.add_argument_group("object storage")
+    stored.add_argument(
+        "--keep", type=whole(1), metavar="N", help="afterwards delete all but the newest N complete backups"
+    )
+    stored.add_argument("--full", action="store_true", help="send everything, not only what is new")
     add_connection(top)
     top.set_defaults(run=_run)
     return top
@@ -77,6 +90,13 @@ def _run(options: argparse.Namespace) -> int:
 
 async def _backup(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     names = await _chosen(options, client)
+    if is_url(options.output):
+        from liftbridge.cli.object_backups.upload import back_up
+
+        await back_up(options, client, output, names)
+        return
+    if options.keep is not None:
+        raise CommandError("--keep is for object storage, such as -o s3://BUCKET/PATH", Exit.USAGE)
     path = Path(options.output)
     if options.output == "-":
         await _to_output(options, client, output, names)

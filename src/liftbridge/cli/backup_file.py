@@ -14,7 +14,7 @@ A block, little-endian:
 The last block is an `End`, and "LBBACKED" follows it. So a file that was cut off is recognised, from its
 last bytes or when it is read. Memory is limited by the largest message.
 
-docs/backup.md has the same for other programs.
+docs/backup.md has the same for other programs. Objects in object storage differ only in their magic.
 
 Tests: tests/cli/test_backup_file.py.
 """
@@ -63,10 +63,10 @@ class Writable(Protocol):
 
 
 class BackupWriter:
-    def __init__(self, file: Writable) -> None:
+    def __init__(self, file: Writable, magic: bytes = MAGIC) -> None:
         self._file = file
         self._compressor = zstandard.ZstdCompressor(level=3)
-        self._file.write(MAGIC + _VERSION.pack(VERSION))
+        self._file.write(magic + _VERSION.pack(VERSION))
 
     def write(self, block: backup_pb2.Block) -> None:
         """Append a block. Raises OSError."""
@@ -98,10 +98,10 @@ def check_complete(file: BinaryIO, name: str) -> None:
         raise _cut_off(name)
 
 
-def read_blocks(file: BinaryIO, name: str) -> Iterator[backup_pb2.Block]:
+def read_blocks(file: BinaryIO, name: str, magic: bytes = MAGIC) -> Iterator[backup_pb2.Block]:
     """The blocks of a backup. Raises BackupFileError and OSError."""
     head = _read(file, len(MAGIC) + _VERSION.size)
-    if not MAGIC.startswith(head[: len(MAGIC)]) or not head:
+    if not magic.startswith(head[: len(MAGIC)]) or not head:
         raise _no_backup(name, head)
     if len(head) < len(MAGIC) + _VERSION.size:
         raise _cut_off(name)

@@ -1,4 +1,4 @@
-"""`liftbridge restore`: brings back the streams in a file of `liftbridge backup`, into a running cluster.
+"""`liftbridge restore`: brings back the streams that `liftbridge backup` has saved, into a running cluster.
 
 Messages keep offsets, timestamps, keys and headers, so the positions of consumers and groups still fit. A
 stream is created for that, and is read-only until everything is there and was read again. If the restore
@@ -20,20 +20,22 @@ import time
 import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import BinaryIO
 
 from liftbridge.cli.backup import Progress, is_unfinished, stored_form
 from liftbridge.cli.backup_file import check_complete, gap_text, read_blocks
+from liftbridge.cli.backup_until import blocks_until
 from liftbridge.cli.deferred import api_pb2, backup_pb2, lc, trio
 from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.output import Output, note, plain
-from liftbridge.cli.session import Parser, add_connection, completes, fail, run
+from liftbridge.cli.object_backups import is_url
+from liftbridge.cli.output import Output, note, plain, time_as_text
+from liftbridge.cli.session import Parser, add_connection, completes, ending, run
 from liftbridge.cli.stream_settings import duration_text
-from liftbridge.cli.values import argument, check_text, duration
+from liftbridge.cli.values import argument, check_text, duration, moment, unix_time
 
 CURSORS_AT_ONCE = 64
 DELETE_SECONDS = 30.0
@@ -47,7 +49,12 @@ def parser() -> argparse.ArgumentParser:
         description="Create the streams in a backup again, with the same offsets, timestamps and positions.",
     )
     completes(
-        top.add_argument("file", metavar="FILE", help="what `liftbridge backup` wrote; - for standard input"),
+        top.add_argument(
+            "file",
+            metavar="FILE",
+            help="what `liftbridge backup` wrote: a file, - for standard input, s3://BUCKET/PATH for the "
+            "newest backup there, or s3://BUCKET/PATH#NUMBER",
+        ),
         "file",
     )
     top.add_argument(
@@ -79,25 +86,77 @@ def parser() -> argparse.ArgumentParser:
         help="keep messages for so long, instead of the time in the backup; 0s for ever",
     )
     top.add_argument(
-        "--dry-run", action="store_true", help="check the file and show what it has; needs no server"
+        "--until",
+        type=argument(_nanoseconds),
+        metavar="TIME",
+        help="only the messages up to this time, such as 2026-03-01T12:00:00Z or '2h ago'",
+    )
+    top.add_argument(
+        "--list", action="store_true", help="show the backups in object storage; needs no server"
+    )
+    top.add_argument(
+        "--dry-run", action="store_true", help="check the backup and show what it has; needs no server"
     )
     add_connection(top)
     top.set_defaults(run=_run)
     return top
 
 
+def _nanoseconds(text: str) -> int:
+    from liftbridge.client.values import nanoseconds_of
+
+    return nanoseconds_of(
+        unix_time(text) if text.startswith("@") else moment(text, datetime.now(timezone.utc))
+    )
+
+
 def _run(options: argparse.Namespace) -> int:
-    if not options.dry_run:
+    if not options.dry_run and not options.list:
         return run(options, _restore)
-    try:
-        _show(options, Output(as_json=options.json))
-    except CommandError as error:
-        return fail(options, error.status, str(error))
-    return Exit.OK
+    show = _list if options.list else _show
+    return ending(options, lambda: show(options, Output(as_json=options.json)))
+
+
+def _list(options: argparse.Namespace, output: Output) -> None:
+    """Show the backups in object storage."""
+    if not is_url(options.file):
+        raise CommandError("--list is for object storage; --dry-run shows what a file has", Exit.USAGE)
+    from liftbridge.cli.object_backups.reading import Reader
+
+    reader, rows = Reader(options.file, output.note), []
+    for each in reversed(list(reader.summaries())):
+        row = {
+            "backup": each.number,
+            "time": time_as_text(each.created),
+            "state": "complete" if each.complete else "incomplete",
+            "streams": each.streams,
+            "messages": each.messages,
+            "bytes": each.bytes,
+            "new_bytes": each.new_bytes,
+        }
+        output.document(row)
+        rows.append(list(row.values()))
+    headings = ("BACKUP", "TIME", "STATE", "STREAMS", "MESSAGES", "BYTES", "NEW BYTES")
+    output.table(headings, rows, f"{plain(str(reader.store))} has no backups")
 
 
 @contextmanager
 def _blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.Block]]:
+    """The blocks of the backup, up to the time that is wanted."""
+    with (_stored_blocks if is_url(options.file) else _file_blocks)(options) as blocks:
+        yield blocks if options.until is None else blocks_until(blocks, options.until)
+
+
+@contextmanager
+def _stored_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.Block]]:
+    from liftbridge.cli.object_backups.reading import Reader
+
+    with closing(Reader(options.file, Output(as_json=options.json).note)) as reader:
+        yield reader.blocks(options.stream, options.until)
+
+
+@contextmanager
+def _file_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.Block]]:
     """The blocks of the file. An incomplete file is refused at once, if it is no pipe."""
     if options.file == "-":
         # Without a buffer, whose lock would keep the process alive when it is interrupted while it waits.

@@ -49,7 +49,9 @@ def parser() -> argparse.ArgumentParser:
         "--format", choices=("parquet", "arrow", "csv"), help="(default: by the name of the file)"
     )
     source = top.add_argument(
-        "--source", metavar="PATH", help="read this backup file or data directory; no server is needed"
+        "--source",
+        metavar="PATH",
+        help="read this backup file, s3://BUCKET/PATH or data directory; no server is needed",
     )
     completes(source, "file")
     top.add_argument("--resume", action="store_true", help="resume partitions that are paused")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
+    import os
     from collections.abc import Iterable, Mapping
 
     from liftbridge.client.options import Options
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     from liftbridge.client.table import Table
     from liftbridge.client.table_query import Start
     from liftbridge.client.values import StopPosition
+
+_NOT_OF_QUERIES = ("self", "resume", "source")
 
 
 class TableCall:
@@ -41,6 +44,7 @@ class TableCall:
         flat: bool = False,
         on_gap: OnGap | None = None,
         resume: bool = False,
+        source: str | os.PathLike[str] | None = None,
     ) -> Table:
         """Return a stream as a table for Polars, DuckDB, pandas and pyarrow. docs/tables.md explains it.
 
@@ -63,14 +67,22 @@ class TableCall:
             on_gap: is called with a `Gap` when retention has removed rows before a query has read them. If it
                 raises, the query fails.
             resume: resume partitions that are paused.
+            source: read this instead of the servers: a backup file, `s3://bucket/path` or a data directory.
+                `liftbridge.tables.table` does the same without a client.
 
         Raises:
             NotFoundError: there is no such stream or partition.
             PartitionPausedError: a partition is paused, and `resume` is False.
             ValueError, TypeError: an argument makes no sense.
         """
-        arguments = {name: given for name, given in locals().items() if name not in ("self", "resume")}
+        arguments = {name: given for name, given in locals().items() if name not in _NOT_OF_QUERIES}
         from liftbridge.client.table_query import Query
         from liftbridge.client.table_server import table_of_servers
 
+        if source is not None:
+            from anyio.to_thread import run_sync
+
+            from liftbridge.tables import table_of_source
+
+            return await run_sync(table_of_source, source, Query.of(**arguments), abandon_on_cancel=True)
         return await table_of_servers(self._router, self._options, Query.of(**arguments), resume=resume)

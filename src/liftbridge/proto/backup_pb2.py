@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x1dliftbridge/proto/backup.proto\x12\x11liftbridge.backup\"\xad\x02\n\x05\x42lock\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x19.liftbridge.backup.HeaderH\x00\x12+\n\x06stream\x18\x02 \x01(\x0b\x32\x19.liftbridge.backup.StreamH\x00\x12-\n\x07\x63ursors\x18\x03 \x01(\x0b\x32\x1a.liftbridge.backup.CursorsH\x00\x12/\n\x08messages\x18\x04 \x01(\x0b\x32\x1b.liftbridge.backup.MessagesH\x00\x12\x38\n\rpartition_end\x18\x05 \x01(\x0b\x32\x1f.liftbridge.backup.PartitionEndH\x00\x12%\n\x03\x65nd\x18\x06 \x01(\x0b\x32\x16.liftbridge.backup.EndH\x00\x42\t\n\x07\x63ontent\">\n\x06Header\x12\x0f\n\x07\x63reated\x18\x01 \x01(\x03\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0f\n\x07streams\x18\x03 \x03(\t\"<\n\x06Stream\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ndefinition\x18\x02 \x01(\x0c\x12\x10\n\x08readonly\x18\x03 \x03(\x05\">\n\x06\x43ursor\x12\x11\n\tcursor_id\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\"E\n\x07\x43ursors\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12*\n\x07\x63ursors\x18\x02 \x03(\x0b\x32\x19.liftbridge.backup.Cursor\"?\n\x08Messages\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x10\n\x08messages\x18\x03 \x03(\x0c\"j\n\x0cPartitionEnd\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x10\n\x08messages\x18\x03 \x01(\x03\x12\x13\n\x0bnext_offset\x18\x04 \x01(\x03\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\x07\"=\n\x03\x45nd\x12\x10\n\x08messages\x18\x01 \x01(\x03\x12$\n\x04gaps\x18\x02 \x03(\x0b\x32\x16.liftbridge.backup.Gap\"]\n\x03Gap\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x03(\x05\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\x12\x11\n\tpositions\x18\x05 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x1dliftbridge/proto/backup.proto\x12\x11liftbridge.backup\"\x9c\x03\n\x05\x42lock\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x19.liftbridge.backup.HeaderH\x00\x12+\n\x06stream\x18\x02 \x01(\x0b\x32\x19.liftbridge.backup.StreamH\x00\x12-\n\x07\x63ursors\x18\x03 \x01(\x0b\x32\x1a.liftbridge.backup.CursorsH\x00\x12/\n\x08messages\x18\x04 \x01(\x0b\x32\x1b.liftbridge.backup.MessagesH\x00\x12\x38\n\rpartition_end\x18\x05 \x01(\x0b\x32\x1f.liftbridge.backup.PartitionEndH\x00\x12%\n\x03\x65nd\x18\x06 \x01(\x0b\x32\x16.liftbridge.backup.EndH\x00\x12-\n\x07summary\x18_ \x01(\x0b\x32\x1a.liftbridge.backup.SummaryH\x00\x12>\n\x10stored_partition\x18` \x01(\x0b\x32\".liftbridge.backup.StoredPartitionH\x00\x42\t\n\x07\x63ontent\">\n\x06Header\x12\x0f\n\x07\x63reated\x18\x01 \x01(\x03\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0f\n\x07streams\x18\x03 \x03(\t\"M\n\x06Stream\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ndefinition\x18\x02 \x01(\x0c\x12\x10\n\x08readonly\x18\x03 \x03(\x05\x12\x0f\n\x07\x63reated\x18_ \x01(\x03\">\n\x06\x43ursor\x12\x11\n\tcursor_id\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\"E\n\x07\x43ursors\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12*\n\x07\x63ursors\x18\x02 \x03(\x0b\x32\x19.liftbridge.backup.Cursor\"?\n\x08Messages\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x10\n\x08messages\x18\x03 \x03(\x0c\"j\n\x0cPartitionEnd\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x10\n\x08messages\x18\x03 \x01(\x03\x12\x13\n\x0bnext_offset\x18\x04 \x01(\x03\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\x07\"=\n\x03\x45nd\x12\x10\n\x08messages\x18\x01 \x01(\x03\x12$\n\x04gaps\x18\x02 \x03(\x0b\x32\x16.liftbridge.backup.Gap\"]\n\x03Gap\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x03(\x05\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\x12\x11\n\tpositions\x18\x05 \x01(\x08\"\xb6\x01\n\x07Summary\x12\x0e\n\x06number\x18\x01 \x01(\x03\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x03\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x0b\n\x03run\x18\x04 \x01(\t\x12\x12\n\nparent_run\x18\x05 \x01(\t\x12\x10\n\x08\x63omplete\x18\x06 \x01(\x08\x12\x0f\n\x07streams\x18\x07 \x01(\x03\x12\x10\n\x08messages\x18\x08 \x01(\x03\x12\r\n\x05\x62ytes\x18\t \x01(\x03\x12\x11\n\tnew_bytes\x18\n \x01(\x03\"\xb9\x01\n\x0fStoredPartition\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x14\n\x0c\x66irst_offset\x18\x03 \x01(\x03\x12\x13\n\x0bnext_offset\x18\x04 \x01(\x03\x12\x13\n\x0btruncations\x18\x05 \x01(\x03\x12\x11\n\tcompacted\x18\x06 \x01(\x08\x12\x30\n\x07objects\x18\x07 \x03(\x0b\x32\x1f.liftbridge.backup.StoredObject\"\xba\x01\n\x0cStoredObject\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x62ytes\x18\x02 \x01(\x03\x12\x10\n\x08messages\x18\x03 \x01(\x03\x12\x14\n\x0c\x66irst_offset\x18\x04 \x01(\x03\x12\x13\n\x0blast_offset\x18\x05 \x01(\x03\x12\x12\n\nfirst_time\x18\x06 \x01(\x03\x12\x13\n\x0bnewest_time\x18\x07 \x01(\x03\x12\x10\n\x08\x63hecksum\x18\x08 \x01(\x07\x12\x15\n\rlast_checksum\x18\t \x01(\x07\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,21 +32,27 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'liftbridge.proto.backup_pb2
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_BLOCK']._serialized_start=53
-  _globals['_BLOCK']._serialized_end=354
-  _globals['_HEADER']._serialized_start=356
-  _globals['_HEADER']._serialized_end=418
-  _globals['_STREAM']._serialized_start=420
-  _globals['_STREAM']._serialized_end=480
-  _globals['_CURSOR']._serialized_start=482
-  _globals['_CURSOR']._serialized_end=544
-  _globals['_CURSORS']._serialized_start=546
-  _globals['_CURSORS']._serialized_end=615
-  _globals['_MESSAGES']._serialized_start=617
-  _globals['_MESSAGES']._serialized_end=680
-  _globals['_PARTITIONEND']._serialized_start=682
-  _globals['_PARTITIONEND']._serialized_end=788
-  _globals['_END']._serialized_start=790
-  _globals['_END']._serialized_end=851
-  _globals['_GAP']._serialized_start=853
-  _globals['_GAP']._serialized_end=946
+  _globals['_BLOCK']._serialized_end=465
+  _globals['_HEADER']._serialized_start=467
+  _globals['_HEADER']._serialized_end=529
+  _globals['_STREAM']._serialized_start=531
+  _globals['_STREAM']._serialized_end=608
+  _globals['_CURSOR']._serialized_start=610
+  _globals['_CURSOR']._serialized_end=672
+  _globals['_CURSORS']._serialized_start=674
+  _globals['_CURSORS']._serialized_end=743
+  _globals['_MESSAGES']._serialized_start=745
+  _globals['_MESSAGES']._serialized_end=808
+  _globals['_PARTITIONEND']._serialized_start=810
+  _globals['_PARTITIONEND']._serialized_end=916
+  _globals['_END']._serialized_start=918
+  _globals['_END']._serialized_end=979
+  _globals['_GAP']._serialized_start=981
+  _globals['_GAP']._serialized_end=1074
+  _globals['_SUMMARY']._serialized_start=1077
+  _globals['_SUMMARY']._serialized_end=1259
+  _globals['_STOREDPARTITION']._serialized_start=1262
+  _globals['_STOREDPARTITION']._serialized_end=1447
+  _globals['_STOREDOBJECT']._serialized_start=1450
+  _globals['_STOREDOBJECT']._serialized_end=1636
 # @@protoc_insertion_point(module_scope)

@@ -7,20 +7,24 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Block(_message.Message):
-    __slots__ = ("header", "stream", "cursors", "messages", "partition_end", "end")
+    __slots__ = ("header", "stream", "cursors", "messages", "partition_end", "end", "summary", "stored_partition")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     CURSORS_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     PARTITION_END_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    STORED_PARTITION_FIELD_NUMBER: _ClassVar[int]
     header: Header
     stream: Stream
     cursors: Cursors
     messages: Messages
     partition_end: PartitionEnd
     end: End
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., stream: _Optional[_Union[Stream, _Mapping]] = ..., cursors: _Optional[_Union[Cursors, _Mapping]] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., partition_end: _Optional[_Union[PartitionEnd, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ...) -> None: ...
+    summary: Summary
+    stored_partition: StoredPartition
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., stream: _Optional[_Union[Stream, _Mapping]] = ..., cursors: _Optional[_Union[Cursors, _Mapping]] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., partition_end: _Optional[_Union[PartitionEnd, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., stored_partition: _Optional[_Union[StoredPartition, _Mapping]] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("created", "cluster_id", "streams")
@@ -33,14 +37,16 @@ class Header(_message.Message):
     def __init__(self, created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("name", "definition", "readonly")
+    __slots__ = ("name", "definition", "readonly", "created")
     NAME_FIELD_NUMBER: _ClassVar[int]
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     READONLY_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
     name: str
     definition: bytes
     readonly: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ...) -> None: ...
+    created: int
+    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")
@@ -105,3 +111,67 @@ class Gap(_message.Message):
     deleted: bool
     positions: bool
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., deleted: bool = ..., positions: bool = ...) -> None: ...
+
+class Summary(_message.Message):
+    __slots__ = ("number", "created", "cluster_id", "run", "parent_run", "complete", "streams", "messages", "bytes", "new_bytes")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    PARENT_RUN_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    NEW_BYTES_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    created: int
+    cluster_id: str
+    run: str
+    parent_run: str
+    complete: bool
+    streams: int
+    messages: int
+    bytes: int
+    new_bytes: int
+    def __init__(self, number: _Optional[int] = ..., created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., run: _Optional[str] = ..., parent_run: _Optional[str] = ..., complete: bool = ..., streams: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., new_bytes: _Optional[int] = ...) -> None: ...
+
+class StoredPartition(_message.Message):
+    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TRUNCATIONS_FIELD_NUMBER: _ClassVar[int]
+    COMPACTED_FIELD_NUMBER: _ClassVar[int]
+    OBJECTS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    first_offset: int
+    next_offset: int
+    truncations: int
+    compacted: bool
+    objects: _containers.RepeatedCompositeFieldContainer[StoredObject]
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ...) -> None: ...
+
+class StoredObject(_message.Message):
+    __slots__ = ("name", "bytes", "messages", "first_offset", "last_offset", "first_time", "newest_time", "checksum", "last_checksum")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LAST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    FIRST_TIME_FIELD_NUMBER: _ClassVar[int]
+    NEWEST_TIME_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    LAST_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    bytes: int
+    messages: int
+    first_offset: int
+    last_offset: int
+    first_time: int
+    newest_time: int
+    checksum: int
+    last_checksum: int
+    def __init__(self, name: _Optional[str] = ..., bytes: _Optional[int] = ..., messages: _Optional[int] = ..., first_offset: _Optional[int] = ..., last_offset: _Optional[int] = ..., first_time: _Optional[int] = ..., newest_time: _Optional[int] = ..., checksum: _Optional[int] = ..., last_checksum: _Optional[int] = ...) -> None: ...

@@ -1,4 +1,4 @@
-"""Streams as tables without a server: from a file of `liftbridge backup`, or from a data directory.
+"""Streams as tables without a server: from what `liftbridge backup` wrote, or from a data directory.
 
     import polars
     from liftbridge.tables import table
@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Literal
 
+from liftbridge.cli.object_backups import is_url
 from liftbridge.client.subscription import OnGap
 from liftbridge.client.table import Table, TableError
 from liftbridge.client.table_query import Query, Start
@@ -40,7 +41,10 @@ def table(
     flat: bool = False,
     on_gap: OnGap | None = None,
 ) -> Table:
-    """As `Client.table`, for a stream in a backup file or in the data directory of a server.
+    """As `Client.table`, for a stream in a backup or in the data directory of a server.
+
+    A backup is a file, `s3://bucket/path` for the newest one there, or `s3://bucket/path#7`. If `stop` is a
+    time, the backups around it are read.
 
     Nothing in `source` is changed or locked. An encrypted stream needs LIFTBRIDGE_ENCRYPTION_KEY.
 
@@ -50,6 +54,15 @@ def table(
         ValueError, TypeError: an argument makes no sense.
     """
     query = Query.of(**{name: given for name, given in locals().items() if name != "source"})
+    return table_of_source(source, query)
+
+
+def table_of_source(source: str | os.PathLike[str], query: Query) -> Table:
+    """Choose the reader for a source. This blocks."""
+    if is_url(source):
+        from liftbridge.tables.object_backup import ObjectBackup
+
+        return Table(query, ObjectBackup(str(source), query))
     path = Path(source).absolute()
     if path.is_dir():
         from liftbridge.tables.directory import DataDirectory

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Container, Generator, Iterator
+from collections.abc import Container, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
@@ -80,11 +80,11 @@ class Backup:
             for block in read_blocks(file, str(self._path)):
                 frames, number = bytearray(), block.messages.partition
                 if block.messages.stream == query.stream and number in spans:
-                    frames = self._taken(block.messages, spans[number])
+                    frames = taken(block.messages, spans[number], self._path)
                 elif block.partition_end.stream == query.stream:
                     self._note_end(block.partition_end, spans)
                 for gap in block.end.gaps:
-                    if self._concerns(gap):
+                    if concerns(gap, query.stream, self._partitions):
                         logger.warning("%s: %s", self._path, gap_text(gap))
                 yield Piece(number, frames, file.tell() / size)
                 if enough is not None and number in enough:
@@ -92,18 +92,22 @@ class Backup:
                 if all(span.done for span in spans.values()):
                     return
 
-    def _taken(self, messages: backup_pb2.Messages, span: Span) -> bytearray:
-        try:
-            return span.take(frames_of_backup(messages.SerializeToString()))[0]
-        except ValueError as error:
-            where = f"offset {span.next_offset} of partition {messages.partition}"
-            raise TableError(f"{self._path} is damaged at {where}: {error}; use another copy") from None
-
     def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, Span]) -> None:
         """Forget a partition that is complete. Of others, the last block may tell why they are not."""
         if end.partition in spans and spans[end.partition].next_offset >= end.next_offset:
             del spans[end.partition]
 
-    def _concerns(self, gap: backup_pb2.Gap) -> bool:
-        ours = not gap.partitions or not set(gap.partitions).isdisjoint(self._partitions)
-        return gap.stream == self._query.stream and ours and not gap.positions
+
+def taken(messages: backup_pb2.Messages, span: Span, source: object) -> bytearray:
+    """Those messages of a block that belong to a span, as gRPC messages. Raises TableError."""
+    try:
+        return span.take(frames_of_backup(messages.SerializeToString()))[0]
+    except ValueError as error:
+        where = f"offset {span.next_offset} of partition {messages.partition}"
+        raise TableError(f"{source} is damaged at {where}: {error}; use another copy") from None
+
+
+def concerns(gap: backup_pb2.Gap, stream: str, partitions: Iterable[int]) -> bool:
+    """Whether a table of these partitions lacks rows for a gap."""
+    ours = not gap.partitions or not set(gap.partitions).isdisjoint(partitions)
+    return gap.stream == stream and ours and not gap.positions

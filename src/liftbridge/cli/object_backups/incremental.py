@@ -1,0 +1,267 @@
+"""Reads streams for a backup in object storage, and sends the messages that the backup before it lacks.
+
+Usually a partition has only grown. Then the old objects stay, without those that retention or a purge has
+emptied, and reading begins behind them. One message proves that: the last one of the old objects.
+
+Otherwise the whole partition is read and compared with the old objects, and those that differ are sent again:
+- It is compacted. A tombstone may have come and gone, and the old objects would bring its key back.
+- It has lost its newest messages, and others may have their offsets.
+- An old object is missing in the storage.
+
+Invariants:
+- Objects of another stream with the same name are never used.
+- Memory holds `UPLOADS` objects, the one that is being filled, and a few numbers for each of the others.
+
+Tests: tests/cli/test_object_backups.py.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+import trio
+
+from liftbridge import client as lc
+from liftbridge.cli.backup import Backup, Progress, stored_form
+from liftbridge.cli.object_backups.manifest import (
+    Manifest,
+    checksum_of,
+    data_name,
+    encode_messages,
+    offset_of,
+)
+from liftbridge.cli.object_backups.store import Listed, Store
+from liftbridge.cli.output import note
+from liftbridge.proto import api_pb2, backup_pb2
+
+OBJECT_BYTES = 16 << 20
+"""Of messages before compression. An object ends with the block that reaches this."""
+UPLOADS = 4
+
+
+class Uploads:
+    """Writes the objects of a run, some at a time.
+
+    Attributes:
+        names: of all that were begun.
+        messages: how many they have.
+    """
+
+    def __init__(self, store: Store, number: int, run: str, tasks: trio.Nursery) -> None:
+        self.names: list[str] = []
+        self.messages = 0
+        self._store = store
+        self._run = number, run
+        self._tasks = tasks
+        self._room = trio.Semaphore(UPLOADS)
+
+    async def start(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
+        """Begin to send an object. `stored` gets its name now, and its size when it is sent."""
+        await self._room.acquire()
+        stored.name = data_name(*self._run, len(self.names) + 1)
+        self.names.append(stored.name)
+        self.messages += stored.messages
+        self._tasks.start_soon(self._send, stored, blocks)
+
+    async def _send(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
+        def send(name: str) -> int:
+            data = encode_messages(blocks)
+            blocks.clear()
+            self._store.put(name, data)
+            return len(data)
+
+        stored.bytes = await trio.to_thread.run_sync(send, stored.name, abandon_on_cancel=True)
+        self._room.release()
+
+
+class _Cutter:
+    """Cuts the messages of a partition into objects. They end where old ones do, so that equal ones stay."""
+
+    def __init__(
+        self, partition: backup_pb2.StoredPartition, old: Iterable[backup_pb2.StoredObject], uploads: Uploads
+    ) -> None:
+        self._partition = partition
+        self._old = deque(old)
+        self._uploads = uploads
+        self._begin()
+
+    def _begin(self) -> None:
+        self._object = backup_pb2.StoredObject()
+        self._blocks: list[backup_pb2.Block] = []
+        self._size = 0
+
+    async def add(self, messages: Sequence[bytes]) -> None:
+        while messages:
+            count = len(messages)
+            if self._old:
+                old = self._old[0]
+                before = bisect_right(messages, old.first_offset - 1, key=offset_of)
+                count = before or bisect_right(messages, old.last_offset, key=offset_of)
+                if not before and self._blocks and self._object.first_offset < old.first_offset:
+                    await self.cut()
+            if count:
+                self._append(messages[:count])
+            else:
+                await self.cut()
+                self._old.popleft()
+            messages = messages[count:]
+            # Blocks begin at other messages than they did, so an equal object may be full a block earlier.
+            if self._size >= OBJECT_BYTES * (2 if self._old else 1):
+                await self.cut()
+
+    def _append(self, messages: Sequence[bytes]) -> None:
+        stored, parse = self._object, api_pb2.Message.FromString
+        if not self._blocks:
+            first = parse(messages[0])
+            stored.first_offset = first.offset
+            stored.first_time = stored.newest_time = first.timestamp
+        stored.newest_time = max(stored.newest_time, *[parse(each).timestamp for each in messages])
+        stored.last_offset, stored.last_checksum = offset_of(messages[-1]), zlib.crc32(messages[-1])
+        stored.messages += len(messages)
+        stored.checksum = checksum_of(messages, stored.checksum)
+        block = backup_pb2.Block()
+        block.messages.stream, block.messages.partition = self._partition.stream, self._partition.partition
+        block.messages.messages.extend(messages)
+        self._blocks.append(block)
+        self._size += sum(map(len, messages))
+
+    async def cut(self) -> None:
+        """End the object that is being filled."""
+        if not self._blocks:
+            return
+        new, blocks = self._object, self._blocks
+        self._begin()
+        if self._old and _content(self._old[0]) == _content(new):
+            self._partition.objects.append(self._old[0])
+        else:
+            self._partition.objects.append(new)
+            await self._uploads.start(self._partition.objects[-1], blocks)
+
+
+def _content(stored: backup_pb2.StoredObject) -> tuple[int, ...]:
+    return stored.first_offset, stored.last_offset, stored.messages, stored.checksum, stored.last_checksum
+
+
+class IncrementalBackup(Backup):
+    """Fills `manifest`, but for its summary. `base` is the backup before, which may be empty, and `usable`
+    has the objects that need not be sent again."""
+
+    def __init__(
+        self,
+        client: lc.Client,
+        names: Sequence[str],
+        base: Manifest,
+        usable: Mapping[str, Listed],
+        uploads: Uploads,
+    ) -> None:
+        super().__init__(client, names, self._take)
+        self.manifest = Manifest()
+        self._base = base
+        self._usable = usable
+        self._uploads = uploads
+        self._cutter: _Cutter | None = None
+        self._compacted: dict[str, bool] = {}
+
+    async def run(self) -> None:
+        await super().run()
+        # The next backup can go on where the last one did that could read the partition.
+        for name in self.manifest.streams:
+            for number, old in self._old_partitions(name).items():
+                if number not in self.manifest.partitions.get(name, ()):
+                    kept = self._new_partition(name, number, old.first_offset, old)
+                    kept.compacted = old.compacted
+                    kept.objects.extend(filter(self._is_usable, old.objects))
+
+    async def _take(self, block: backup_pb2.Block) -> None:
+        if block.HasField("messages"):
+            assert self._cutter is not None
+            await self._cutter.add(list(block.messages.messages))
+            return
+        if block.HasField("stream"):
+            block.stream.created = self._created[block.stream.name]
+        self.manifest.add(block)
+
+    async def _contents(self) -> dict[tuple[str, int], lc.PartitionContents]:
+        contents = await super()._contents()
+        for name, stream in (await self._client.cluster.streams()).items():
+            self._compacted[name] = stream.settings is None or stream.settings.compact_enabled is not False
+        return contents
+
+    def _old_partitions(self, name: str) -> Mapping[int, backup_pb2.StoredPartition]:
+        old = self._base.streams.get(name)
+        same = old is not None and old.created == self._created[name]
+        return self._base.partitions.get(name, {}) if same else {}
+
+    def _is_usable(self, stored: backup_pb2.StoredObject) -> bool:
+        return stored.name in self._usable and self._usable[stored.name].size == stored.bytes
+
+    def _new_partition(
+        self, name: str, number: int, first: int, old: backup_pb2.StoredPartition
+    ) -> backup_pb2.StoredPartition:
+        new = backup_pb2.StoredPartition(
+            stream=name, partition=number, first_offset=first, next_offset=-1, truncations=old.truncations
+        )
+        self.manifest.partitions.setdefault(name, {})[number] = new
+        return new
+
+    async def _write_partition(
+        self, name: str, number: int, found: lc.PartitionContents, progress: Progress
+    ) -> None:
+        old = self._old_partitions(name).get(number, backup_pb2.StoredPartition())
+        objects = [each for each in old.objects if each.last_offset >= found.first_offset]
+        usable = list(filter(self._is_usable, objects))
+        try:
+            truncated = bool(objects) and not await self._continues(name, number, found, objects[-1])
+        except lc.NotFoundError:
+            raise
+        except lc.LiftbridgeError as error:
+            await self._same_stream(name)
+            self._note_unreadable(name, number, str(error))
+            return
+        if truncated:
+            note(f"partition {number} of stream {name} has lost messages that the last backup has")
+        new = self._new_partition(name, number, found.first_offset, old)
+        new.truncations += truncated
+        new.compacted = self._compacted.get(name, True)
+        grown = not (truncated or new.compacted or old.compacted) and found.first_offset >= old.first_offset
+        if grown and objects and len(usable) == len(objects):
+            new.objects.extend(objects)
+            start, usable = objects[-1].last_offset + 1, []
+            progress.finish(start - found.first_offset)
+            found = replace(found, first_offset=start)
+        self._cutter = _Cutter(new, usable, self._uploads)
+        await super()._write_partition(name, number, found, progress)
+        await self._cutter.cut()
+        new.next_offset = found.high_watermark + 1
+
+    async def _continues(
+        self, name: str, number: int, found: lc.PartitionContents, last: backup_pb2.StoredObject
+    ) -> bool:
+        """Whether the offsets up to the end of an old object still mean the same messages."""
+        if last.last_offset > found.high_watermark:
+            return False
+        message = await self._message_at(name, number, last.last_offset)
+        if message is None:
+            return True
+        parsed = api_pb2.Message.FromString(message)
+        if parsed.offset == last.last_offset:
+            return zlib.crc32(stored_form(message)) == last.last_checksum
+        # That one has expired, or was erased or compacted. What replaces lost messages is newer than they.
+        return parsed.timestamp <= last.newest_time
+
+    async def _message_at(self, name: str, number: int, offset: int) -> bytes | None:
+        """The message at an offset, or else the nearest before it."""
+        for stop in (offset, None):  # without a stop, the server sends many that nobody reads
+            try:
+                async with self._client.subscribe(
+                    name, number, start=offset, stop=stop, reverse=True, resume=True
+                ) as messages:
+                    if batch := await messages.encoded_batch():
+                        return batch[0]
+            except lc.InvalidArgumentError:  # noqa: PERF203
+                return None  # retention has removed it meanwhile
+        return None

@@ -1,0 +1,156 @@
+"""The objects of backups: their names and their contents.
+
+    backups/0000000007                  the manifest of backup 7
+    data/0000000007-<run>/00000001      messages of one partition, which backup 7 has sent
+
+Both have the blocks of a backup file (`cli/backup_file.py`) behind a magic of their own. A manifest has
+`StoredPartition` in place of messages, and names all objects that its backup needs. So no backup depends on
+the manifest of another one.
+
+Invariants:
+- A backup exists when its manifest does. That is written last, and only if no other has its number.
+- No object is ever changed.
+- A manifest names only objects of its own run, and those that the manifest before it names.
+
+Tests: tests/cli/test_object_backups.py.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from liftbridge.cli.backup_file import BackupFileError, BackupWriter, read_blocks
+from liftbridge.cli.object_backups.store import Store
+from liftbridge.proto import api_pb2, backup_pb2
+
+MANIFESTS, DATA = "backups", "data"
+_MANIFEST_MAGIC, _DATA_MAGIC = b"LBMANIFE", b"LBOBJECT"
+_MANIFEST_NAME = re.compile(rf"{MANIFESTS}/([0-9]{{10}})")
+_DATA_NAME = re.compile(rf"{DATA}/([0-9]{{10}})-[0-9a-f]{{16}}/[0-9]{{8,}}")
+_SUMMARY_BYTES = 4096
+
+
+def manifest_name(number: int) -> str:
+    return f"{MANIFESTS}/{number:010}"
+
+
+def data_name(number: int, run: str, count: int) -> str:
+    return f"{DATA}/{number:010}-{run}/{count:08}"
+
+
+def backup_of(name: str) -> int | None:
+    """The number of the backup that has sent an object, None if the object is somebody else's."""
+    found = _DATA_NAME.fullmatch(name)
+    return int(found[1]) if found else None
+
+
+def numbers(store: Store) -> list[int]:
+    """The backups that there are, the oldest first."""
+    return sorted(int(found[1]) for found in map(_MANIFEST_NAME.fullmatch, store.list(MANIFESTS)) if found)
+
+
+def summary(store: Store, number: int) -> backup_pb2.Summary:
+    """Read the beginning of a manifest. Raises MissingError and BackupFileError."""
+    name = manifest_name(number)
+    data = store.get(name, _SUMMARY_BYTES)
+    return next(read_blocks(io.BytesIO(data), f"{store}/{name}", _MANIFEST_MAGIC)).summary
+
+
+@dataclass
+class Manifest:
+    """All of a backup but its messages."""
+
+    summary: backup_pb2.Summary = field(default_factory=backup_pb2.Summary)
+    header: backup_pb2.Header = field(default_factory=backup_pb2.Header)
+    streams: dict[str, backup_pb2.Stream] = field(default_factory=dict)
+    cursors: dict[str, list[backup_pb2.Cursors]] = field(default_factory=dict)
+    partitions: dict[str, dict[int, backup_pb2.StoredPartition]] = field(default_factory=dict)
+    gaps: list[backup_pb2.Gap] = field(default_factory=list)
+
+    @classmethod
+    def load(cls, store: Store, number: int) -> Manifest:
+        """Raises MissingError and BackupFileError."""
+        manifest, name = cls(), manifest_name(number)
+        for block in read_blocks(io.BytesIO(store.get(name)), f"{store}/{name}", _MANIFEST_MAGIC):
+            manifest.add(block)
+        return manifest
+
+    def add(self, block: backup_pb2.Block) -> None:
+        kind = block.WhichOneof("content")
+        if kind == "summary":
+            self.summary = block.summary
+        elif kind == "header":
+            self.header = block.header
+        elif kind == "stream":
+            self.streams[block.stream.name] = block.stream
+        elif kind == "cursors":
+            self.cursors.setdefault(block.cursors.stream, []).append(block.cursors)
+        elif kind == "stored_partition":
+            stored = block.stored_partition
+            self.partitions.setdefault(stored.stream, {})[stored.partition] = stored
+        elif kind == "end":
+            self.gaps = list(block.end.gaps)
+
+    def beginning(self) -> Iterator[backup_pb2.Block]:
+        """The blocks that a file has before its messages."""
+        yield backup_pb2.Block(header=self.header)
+        for name, stream in self.streams.items():
+            yield backup_pb2.Block(stream=stream)
+            for cursors in self.cursors.get(name, ()):
+                yield backup_pb2.Block(cursors=cursors)
+
+    def all_partitions(self) -> Iterator[backup_pb2.StoredPartition]:
+        for partitions in self.partitions.values():
+            yield from partitions.values()
+
+    def objects(self) -> Iterator[backup_pb2.StoredObject]:
+        for partition in self.all_partitions():
+            yield from partition.objects
+
+    def encoded(self) -> bytes:
+        def blocks() -> Iterator[backup_pb2.Block]:
+            yield backup_pb2.Block(summary=self.summary)
+            yield from self.beginning()
+            for partition in self.all_partitions():
+                yield backup_pb2.Block(stored_partition=partition)
+
+        return _encoded(_MANIFEST_MAGIC, blocks(), backup_pb2.End(gaps=self.gaps))
+
+
+def encode_messages(blocks: Iterable[backup_pb2.Block]) -> bytes:
+    """The content of an object with these blocks of messages."""
+    return _encoded(_DATA_MAGIC, blocks, backup_pb2.End())
+
+
+def decode_messages(store: Store, stored: backup_pb2.StoredObject) -> list[backup_pb2.Block]:
+    """Read the blocks of messages in an object, and check them. Raises MissingError and BackupFileError."""
+    where = f"{store}/{stored.name}"
+    blocks = list(read_blocks(io.BytesIO(store.get(stored.name)), where, _DATA_MAGIC))[:-1]
+    checksum = 0
+    for block in blocks:
+        checksum = checksum_of(block.messages.messages, checksum)
+    if checksum != stored.checksum:
+        raise BackupFileError(f"{where} has other messages than its backup has sent; use another backup")
+    return blocks
+
+
+def checksum_of(messages: Iterable[bytes], before: int = 0) -> int:
+    return zlib.crc32(b"".join(messages), before)
+
+
+def offset_of(message: bytes) -> int:
+    return api_pb2.Message.FromString(message).offset
+
+
+def _encoded(magic: bytes, blocks: Iterable[backup_pb2.Block], end: backup_pb2.End) -> bytes:
+    file = io.BytesIO()
+    writer = BackupWriter(file, magic)
+    for block in blocks:
+        writer.write(block)
+    writer.write(backup_pb2.Block(end=end))
+    writer.end()
+    return file.getvalue()

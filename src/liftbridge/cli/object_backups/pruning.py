@@ -1,0 +1,68 @@
+"""`liftbridge backup --keep`: deletes old backups, and all objects that no other backup needs.
+
+Manifests go first. So whenever this is interrupted, every backup that is listed has its objects.
+
+A backup that runs meanwhile is safe without a lock. Its own objects have a number above all manifests, or it
+has lost already. The others that it needs are named by the newest manifest, which always stays.
+
+A restore takes its lease and then reads the manifest. This deletes the manifest and then looks at the leases
+again. So the restore finds no manifest, or its objects stay.
+
+Invariant: only objects with the names of `manifest.py` and `leases.py` are deleted.
+
+Tests: tests/cli/test_object_backups.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from liftbridge.cli.backup_file import BackupFileError
+from liftbridge.cli.object_backups.leases import Lease, Seen
+from liftbridge.cli.object_backups.manifest import DATA, Manifest, backup_of, manifest_name, numbers, summary
+from liftbridge.cli.object_backups.store import MissingError, Store
+from liftbridge.cli.output import note
+
+
+def prune(store: Store, lease: Lease, keep: int) -> list[int]:
+    """Keep so many complete backups. Returns the numbers of the deleted ones. Raises CommandError."""
+    existing = numbers(store)
+    try:
+        kept = _newest(store, existing, keep)
+        for number in sorted(_in_use(lease.others()).intersection(existing) - kept):
+            note(f"backup {number} stays, because a restore reads it")
+            kept.add(number)
+        needed = {each.name for number in kept for each in Manifest.load(store, number).objects()}
+    except MissingError:
+        # A newer backup may need objects that only the missing manifest would have told of.
+        note(f"another backup deletes old ones in {store}, so this one does not")
+        return []
+    deleted = [number for number in existing if number not in kept]
+    store.delete(list(map(manifest_name, deleted)))
+    leases = lease.others()
+    if late := [number for number in _in_use(leases) - kept if number <= existing[-1]]:
+        note(f"a restore still reads backup {min(late)}; a later backup with --keep deletes its objects")
+        return deleted
+    unused = [
+        name
+        for name in store.list(DATA)
+        if name not in needed and (sender := backup_of(name)) is not None and sender <= existing[-1]
+    ]
+    store.delete(unused + [name for name, each in leases.items() if each.expired])
+    return deleted
+
+
+def _newest(store: Store, existing: Sequence[int], keep: int) -> set[int]:
+    """The newest backups, and the newest complete ones: incomplete ones must not push those out."""
+    complete: list[int] = []
+    for number in reversed(existing):
+        with suppress(BackupFileError):  # if it is kept, loading it tells of the damage
+            complete += [number] if summary(store, number).complete else []
+        if len(complete) == keep:
+            break
+    return {*existing[-keep:], *complete}
+
+
+def _in_use(leases: Mapping[str, Seen]) -> set[int]:
+    return {each.number for each in leases.values() if each.kind == "restore" and not each.expired}

@@ -1,0 +1,228 @@
+"""Chooses a backup in object storage and reads it, for `liftbridge restore` and for tables.
+
+Without a time, that is the newest complete backup. For a time, two are joined. The last one before it has
+what was deleted, purged or compacted later. The first one after it has the messages in between.
+
+Invariants:
+- Each object is checked against its manifest before one of its messages is used.
+- Memory holds the manifests and `AHEAD` objects, beside the one that is being used.
+
+Tests: tests/cli/test_object_backups.py.
+"""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+
+from liftbridge.cli.backup_file import BackupFileError
+from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.object_backups.leases import Lease
+from liftbridge.cli.object_backups.manifest import (
+    DATA,
+    Manifest,
+    checksum_of,
+    decode_messages,
+    numbers,
+    offset_of,
+    summary,
+)
+from liftbridge.cli.object_backups.store import Address, MissingError, Store, StoreError
+from liftbridge.cli.output import time_as_text
+from liftbridge.proto import api_pb2, backup_pb2
+
+AHEAD = 3
+_LIST = "`liftbridge restore {} --list` shows the backups"
+
+
+class Reader:
+    """The backups at a URL. `tell` gets what a user should know. Methods block, and raise CommandError."""
+
+    def __init__(self, url: str, tell: Callable[[str], None]) -> None:
+        self._address = Address.of(url)
+        self.store = Store(self._address)
+        self._tell = tell
+        self._leases: list[Lease] = []
+
+    def close(self) -> None:
+        for lease in self._leases:
+            lease.release()
+
+    def summaries(self) -> Iterator[backup_pb2.Summary]:
+        """Those of all backups, the newest first."""
+        for number in reversed(numbers(self.store)):
+            try:
+                yield summary(self.store, number)
+            except MissingError:  # noqa: PERF203
+                continue  # `--keep` has just deleted it
+            except BackupFileError as error:
+                self._tell(f"backup {number} is left out: {error}")
+
+    def manifest(self, until: int | None, *, leased: bool = False) -> Manifest:
+        """What the streams had at a time in ns, and perhaps newer messages. With `leased`, `--keep` spares it
+        until `close`."""
+        chosen = [self._address.number] if self._address.number is not None else self._choose(until)
+        if leased:
+            self._lease(chosen)
+        loaded = list(map(self._load, chosen))
+        if until is None:
+            return loaded[0]
+        return _joined(loaded[0] if len(loaded) > 1 else Manifest(), loaded[-1], until)
+
+    def _choose(self, until: int | None) -> list[int]:
+        chosen: list[int] = []
+        for each in self.summaries():
+            if not each.complete:
+                if not chosen:
+                    self._tell(f"backup {each.number} is incomplete; {self.store}#{each.number} names it")
+                continue
+            if until is None:
+                return [each.number]
+            if each.created <= until:
+                if not chosen:
+                    self._tell(f"the newest backup is of {time_as_text(each.created)}, and ends there")
+                return [each.number, *chosen]
+            chosen = [each.number]
+        if not chosen:
+            raise CommandError(f"{self.store} has no complete backup; check the path", Exit.NOT_FOUND)
+        return chosen
+
+    def _lease(self, chosen: Iterable[int]) -> None:
+        try:
+            for number in chosen:
+                self._leases.append(Lease(self.store, "restore", number))
+                self._leases[-1].take()
+        except StoreError as error:
+            if error.status is not Exit.DENIED:
+                raise
+            self._tell(
+                f"without the right to write to {self.store}, `backup --keep` does not see this restore"
+            )
+
+    def _load(self, number: int) -> Manifest:
+        try:
+            return Manifest.load(self.store, number)
+        except MissingError:
+            text = f"{self.store} has no backup {number}; {_LIST.format(self.store)}"
+            raise CommandError(text, Exit.NOT_FOUND) from None
+
+    def blocks(self, streams: Collection[str], until: int | None) -> Iterator[backup_pb2.Block]:
+        """The blocks that a file would have, with the messages of some streams; none stands for all. With
+        `until`, partitions end somewhere behind that time."""
+        manifest = self.manifest(until, leased=True)
+        wanted = [
+            (each, objects_until(each.objects, until))
+            for each in manifest.all_partitions()
+            if not streams or each.stream in streams
+        ]
+        objects = [each for _, some in wanted for each in some]
+        listed = self.store.list(DATA)
+        for each in objects:
+            if each.name not in listed:
+                raise self._lost(each)
+        yield from manifest.beginning()
+        contents = self.contents(objects)
+        for partition, some in wanted:
+            end = backup_pb2.PartitionEnd(
+                stream=partition.stream, partition=partition.partition, next_offset=partition.next_offset
+            )
+            first = partition.first_offset
+            for each in some:
+                for block in next(contents):
+                    messages = block.messages.messages
+                    if each.first_offset < first:
+                        del messages[: bisect_left(messages, first, key=offset_of)]
+                    if messages:
+                        end.messages += len(messages)
+                        end.checksum = checksum_of(messages, end.checksum)
+                        yield block
+                first = each.last_offset + 1
+            if partition.next_offset >= 0:
+                yield backup_pb2.Block(partition_end=end)
+        yield backup_pb2.Block(end=backup_pb2.End(gaps=manifest.gaps))
+
+    def contents(self, objects: Iterable[backup_pb2.StoredObject]) -> Iterator[list[backup_pb2.Block]]:
+        """The blocks of each object. The next ones are fetched meanwhile."""
+        coming: deque[Future[list[backup_pb2.Block]]] = deque()
+        for each in objects:
+            coming.append(Future())
+            # The threads of an executor would keep an interrupted program alive until the storage answers.
+            threading.Thread(target=self._fetch, args=(each, coming[-1]), daemon=True).start()
+            if len(coming) > AHEAD:
+                yield coming.popleft().result()
+        while coming:
+            yield coming.popleft().result()
+
+    def _fetch(self, stored: backup_pb2.StoredObject, result: Future[list[backup_pb2.Block]]) -> None:
+        try:
+            result.set_result(decode_messages(self.store, stored))
+        except MissingError:
+            result.set_exception(self._lost(stored))
+        except BaseException as error:  # whoever waits for it raises it
+            result.set_exception(error)
+
+    def _lost(self, stored: backup_pb2.StoredObject) -> CommandError:
+        return CommandError(
+            f"{self.store}/{stored.name} is missing: `backup --keep` or a lifecycle rule has deleted it; use "
+            f"another backup. {_LIST.format(self.store)}"
+        )
+
+
+def objects_until(
+    objects: Sequence[backup_pb2.StoredObject], until: int | None
+) -> Sequence[backup_pb2.StoredObject]:
+    """The objects up to the first one with a message that is newer than a time."""
+    newer = (index for index, each in enumerate(objects) if until is not None and each.newest_time > until)
+    return objects[: next(newer, len(objects)) + 1]
+
+
+def _joined(before: Manifest, after: Manifest, until: int) -> Manifest:
+    """The streams that there were at a time, from a backup before it, which may be empty, and a later one."""
+    joined = Manifest(summary=after.summary)
+    deleted = {gap.stream for gap in after.gaps if gap.deleted}
+    for name in {**before.streams, **after.streams}:
+        old, new = before.streams.get(name), after.streams.get(name)
+        if old is None:
+            assert new is not None
+            # A restored stream has messages that are older than itself.
+            firsts = (each.objects[0] for each in after.partitions.get(name, {}).values() if each.objects)
+            if new.created > until and all(each.first_time > until for each in firsts):
+                continue
+            source = after
+        elif new is None or name in deleted:
+            source = before
+        else:
+            source = after if old.created != new.created and new.created <= until else before
+        joined.streams[name] = source.streams[name]
+        joined.cursors[name] = source.cursors.get(name, [])
+        joined.partitions[name] = source.partitions.get(name, {})
+        joined.gaps += [gap for gap in source.gaps if gap.stream == name]
+        if old is not None and new is not None and old.created == new.created and name not in deleted:
+            _extend(joined, name, after.partitions.get(name, {}).values())
+    if not joined.streams:
+        text = f"no backup has a stream as old as {time_as_text(until)}; choose a later time"
+        raise CommandError(text, Exit.NOT_FOUND)
+    joined.header = backup_pb2.Header(streams=list(joined.streams))
+    return joined
+
+
+def _extend(joined: Manifest, name: str, later: Iterable[backup_pb2.StoredPartition]) -> None:
+    """Add to a stream what a later backup has behind its messages."""
+    partitions = joined.partitions[name]
+    for new in later:
+        old = partitions.get(new.partition)
+        if old is None or not old.objects or old.truncations != new.truncations:
+            partitions[new.partition] = new
+            continue
+        if new.first_offset > old.next_offset:
+            reason = f"offsets {old.next_offset} to {new.first_offset - 1} were removed between two backups"
+            joined.gaps.append(backup_pb2.Gap(stream=name, partitions=[new.partition], reason=reason))
+        last = old.objects[-1].last_offset
+        old.objects.extend(each for each in new.objects if each.last_offset > last)
+        old.next_offset = max(old.next_offset, new.next_offset)
+    definition = api_pb2.CreateStreamRequest.FromString(joined.streams[name].definition)
+    definition.partitions = max(definition.partitions, len(partitions))
+    joined.streams[name].definition = definition.SerializeToString()

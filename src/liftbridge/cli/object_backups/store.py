@@ -1,0 +1,297 @@
+"""A path in a bucket, through the library obstore. All calls block, and any thread may make them.
+
+The library takes credentials, region and endpoint from the environment. Its errors quote whole answers, which
+may repeat credentials. So this module tells the cause in its own words.
+
+Invariants:
+- No error has a secret, neither in its text nor in its chain of causes.
+- An object is written with one request. So it is there completely or not at all, and no parts stay behind.
+
+Tests: tests/cli/test_object_store.py.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import quote, urlsplit
+
+from liftbridge.cli.exits import CommandError, Exit, unreadable
+
+PAGE = 1000
+"""So many objects fit into one answer to a listing, and into one deletion."""
+# A wrong endpoint has to fail soon. One that has answered before gets time for a restart, or for a slow line.
+_HASTY = timedelta(seconds=15), {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
+_PATIENT = timedelta(minutes=5), {"max_retries": 30, "retry_timeout": timedelta(minutes=3)}
+
+_T = TypeVar("_T")
+
+
+class _Provider(NamedTuple):
+    """The variables that configure a kind of storage."""
+
+    prefix: str
+    credentials: str
+    endpoints: tuple[str, ...]
+
+
+_PROVIDERS = {
+    "s3": _Provider(
+        "AWS_",
+        "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+        ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+    ),
+    "gs": _Provider("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
+    "az": _Provider(
+        "AZURE_",
+        "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
+        ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
+    ),
+}
+_ADDRESS = re.compile(r"([a-z0-9]+)://([A-Za-z0-9][A-Za-z0-9._-]*)(/[^#]*)?(?:#([0-9]{1,10}))?")
+_SECRET_NAME = re.compile(r"KEY|SECRET|TOKEN|PASSWORD")
+
+
+class StoreError(CommandError):
+    """The storage cannot do it. The text says why, and what to do."""
+
+
+class MissingError(StoreError):
+    """There is no such object."""
+
+
+class TakenError(StoreError):
+    """An object has that name already."""
+
+
+class Listed(NamedTuple):
+    """An object: its bytes, and when it was written in seconds, by the clock of the storage."""
+
+    size: int
+    written: float
+
+
+@dataclass(frozen=True)
+class Address:
+    """`s3://bucket/path`, or `s3://bucket/path#7` for one backup there."""
+
+    scheme: str
+    bucket: str
+    path: str
+    number: int | None
+
+    @classmethod
+    def of(cls, url: str) -> Address:
+        """Raises StoreError, which does not repeat the URL: it may have a password."""
+        found = _ADDRESS.fullmatch(url)
+        if found is None or found[1] not in _PROVIDERS or "?" in url or not url.isprintable():
+            raise StoreError(
+                "write object storage as s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. "
+                "Credentials and the endpoint belong into the environment, such as AWS_ENDPOINT_URL",
+                Exit.USAGE,
+            )
+        path = "/".join(filter(None, (found[3] or "").split("/")))
+        if {".", ".."} & set(path.split("/")):
+            raise StoreError("a path in object storage has no . or ..; leave them out", Exit.USAGE)
+        return cls(found[1], found[2], path, None if found[4] is None else int(found[4]))
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.bucket}/{self.path}".rstrip("/")
+
+
+class Store:
+    """The objects below a path. Methods raise StoreError.
+
+    Attributes:
+        requests: how many were made, without those that the library has repeated.
+        sent: the bytes of all objects that were written.
+    """
+
+    def __init__(self, address: Address) -> None:
+        self.requests = 0
+        self.sent = 0
+        self._address = address
+        self._provider = _PROVIDERS[address.scheme]
+        self._lock = threading.Lock()
+        self._variables = {
+            name: text for name, text in os.environ.items() if name.startswith(self._provider.prefix)
+        }
+        _check_variables(self._variables, self._provider)
+        self._endpoint = next(filter(None, map(self._variables.get, self._provider.endpoints)), "")
+        self._hasty, self._patient = self._open(*_HASTY), self._open(*_PATIENT)
+        self._answered = False
+
+    def __str__(self) -> str:
+        return str(self._address)
+
+    def _open(self, timeout: timedelta, retries: Mapping[str, object]) -> Any:
+        try:
+            from obstore.store import from_url
+        except ImportError as error:
+            text = f"object storage needs obstore ({error}): pip install 'liftbridge[s3]'"
+            raise StoreError(text) from None
+        options: dict[str, object] = {"timeout": timeout}
+        if self._endpoint.startswith("http://"):
+            options["allow_http"] = True
+        if bundle := self._variables.get("AWS_CA_BUNDLE"):
+            try:
+                options["root_certificate"] = Path(bundle).read_bytes()
+            except OSError as error:
+                raise StoreError(str(unreadable(f"AWS_CA_BUNDLE {bundle}", error)), Exit.USAGE) from None
+        url = f"{self._address.scheme}://{self._address.bucket}/{quote(self._address.path)}"
+        return self._call("use", lambda: from_url(url, client_options=options, retry_config=retries))
+
+    def put(self, name: str, data: bytes, *, new: bool = False) -> None:
+        """Write an object. With `new`, raises TakenError if it exists."""
+        mode = "create" if new else "overwrite"
+        self._request(f"write {name} to", lambda at: at.put(name, data, mode=mode, use_multipart=False))
+        with self._lock:
+            self.sent += len(data)
+
+    def get(self, name: str, most: int | None = None) -> bytes:
+        """Read an object, or its first bytes. Raises MissingError."""
+        options = {} if most is None else {"range": (0, most)}
+        return self._request(f"read {name} from", lambda at: bytes(at.get(name, options=options).bytes()))
+
+    def list(self, folder: str) -> dict[str, Listed]:
+        """The objects in a folder and below it, by their whole names."""
+
+        def listing(at: Any) -> dict[str, Listed]:
+            return {
+                each["path"]: Listed(each["size"], each["last_modified"].timestamp())
+                for page in at.list(folder, chunk_size=PAGE)
+                for each in page
+            }
+
+        found = self._request("list", listing)
+        with self._lock:
+            self.requests += max(0, len(found) - 1) // PAGE
+        return found
+
+    def delete(self, names: Sequence[str], *, hasty: bool = False) -> None:
+        """Delete objects, as far as they exist. With `hasty`, it does not wait for a storage that is down."""
+        for start in range(0, len(names), PAGE):
+            self._delete_page(names[start : start + PAGE], hasty)
+
+    def _delete_page(self, names: Sequence[str], hasty: bool) -> None:
+        try:
+            self._request("delete objects in", lambda at: at.delete(names), hasty)
+        except MissingError:
+            # Google and Azure give up at the first one that is gone.
+            for name in names if len(names) > 1 else ():
+                self._delete_page([name], hasty)
+
+    def _request(self, doing: str, request: Callable[[Any], _T], hasty: bool = False) -> _T:
+        with self._lock:
+            self.requests += 1
+        at = self._patient if self._answered and not hasty else self._hasty
+        result = self._call(doing, lambda: request(at))
+        self._answered = True
+        return result
+
+    def _call(self, doing: str, call: Callable[[], _T]) -> _T:
+        from obstore.exceptions import AlreadyExistsError, BaseError
+
+        try:
+            return call()
+        except (BaseError, OSError, ValueError) as error:
+            why, status = self._cause(str(error))
+            kind = StoreError
+            if isinstance(error, AlreadyExistsError):
+                kind = TakenError
+            elif isinstance(error, FileNotFoundError) and not _NO_BUCKET.search(str(error)):
+                kind, why, status = MissingError, "there is no such object", Exit.NOT_FOUND
+        # Outside of the handler, so that the error of the library is not even its context.
+        raise kind(f"cannot {doing} {self}: {self._without_secrets(why)}", status)
+
+    def _cause(self, text: str) -> tuple[str, Exit]:
+        """Why the library has failed with this text, and what to do."""
+        provider, endpoint = self._provider, self._endpoint or "the storage"
+        code = _tag("Code", text)
+        answer = re.search(r"status code: (\d{3}[A-Za-z ]*)", text)
+        said = f"{endpoint} answers {code or (answer[1].strip() if answer else '')}"
+        if _NO_CREDENTIALS.search(text):
+            advice = f"set {provider.credentials}, or give this machine a role"
+            profiles = "; profiles in ~/.aws are not read" if provider.prefix == "AWS_" else ""
+            return f"there are no credentials; {advice}{profiles}", Exit.DENIED
+        if _NO_BUCKET.search(text):
+            return f"{endpoint} has no bucket {self._address.bucket!r}; create it first", Exit.NOT_FOUND
+        if _WRONG_REGION.search(text):
+            region = _tag("Region", text) or "that of the bucket"
+            return f"the bucket is in another region; set AWS_REGION to {region}", Exit.USAGE
+        if code in _ADVICE:
+            return f"{said}; {_ADVICE[code][0]}", _ADVICE[code][1]
+        if code == "AccessDenied":
+            return f"{said}; allow that in the bucket's policy, or check {provider.credentials}", Exit.DENIED
+        if answer and answer[1][:3] in ("401", "403"):
+            return f"{said}; check {provider.credentials}", Exit.DENIED
+        if answer and code:
+            status = Exit.UNAVAILABLE if answer[1][0] == "5" else Exit.FAILED
+            return f"{said}: {_tag('Message', text)}", status
+        check = f"check {provider.endpoints[1 if provider.prefix == 'AWS_' else 0]}"
+        if answer:
+            return f"{said}; {check}, and whether the storage runs", Exit.UNAVAILABLE
+        if "InvalidCertificate" in text:
+            advice = "name its authority in AWS_CA_BUNDLE or SSL_CERT_FILE"
+            return f"the certificate of {endpoint} is not trusted or not for that name; {advice}", Exit.DENIED
+        if "HTTP error" in text:
+            reasons = re.findall(r'message: "([^"]+)"|(TimedOut|dns error|InvalidContentType)', text)
+            reason = f" ({''.join(reasons[-1])})" if reasons else ""
+            return (
+                f"{endpoint} does not answer{reason}; {check}, and whether the storage runs",
+                Exit.UNAVAILABLE,
+            )
+        if "invalid list response" in text:
+            return f"{endpoint} is no object storage; {check}", Exit.UNAVAILABLE
+        return f"{text.splitlines()[0][:300]}; check the variables {provider.prefix}*", Exit.FAILED
+
+    def _without_secrets(self, text: str) -> str:
+        for name, secret in self._variables.items():
+            if _SECRET_NAME.search(name) and not name.endswith("_FILE") and len(secret) >= 8:
+                text = text.replace(secret, f"${name}")
+        return re.sub(r"(://\S*)\?\S*", r"\1", text)
+
+
+_NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound")
+_WRONG_REGION = re.compile(r"<Region>|PermanentRedirect|incorrectly configured region|IllegalLocation")
+_NO_CREDENTIALS = re.compile(
+    r"Missing (AccessKeyId|SecretAccessKey)|/latest/(api/token|meta-data)|/computeMetadata/|/identity/oauth2/"
+)
+_ADVICE = {
+    "ExpiredToken": ("get new credentials, and set AWS_SESSION_TOKEN", Exit.DENIED),
+    "RequestTimeTooSkewed": ("set the clock of this machine", Exit.DENIED),
+    "InvalidObjectState": ("the object is in an archive: have the storage bring it back first", Exit.FAILED),
+    "NotImplemented": ("backups need conditional writes (If-None-Match): upgrade the storage", Exit.FAILED),
+}
+
+
+def _tag(name: str, text: str) -> str:
+    """The text of an element in an answer in XML, empty if there is none."""
+    found = re.search(f"<{name}>([^<]{{1,300}})<", text)
+    return found[1] if found else ""
+
+
+def _check_variables(variables: Mapping[str, str], provider: _Provider) -> None:
+    """Refuse what the library would panic at, or print. Raises StoreError."""
+    for name, text in variables.items():
+        # The key of a service account is a whole document.
+        in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name
+        if in_requests and not name.endswith("_FILE") and not re.fullmatch(r"[!#-&(-~]*", text):
+            text = f"{name} has a blank, a quote, a line end or another character that it cannot have"
+            raise StoreError(f"{text}; set it again", Exit.USAGE)
+        if name in provider.endpoints and not _is_endpoint(text):
+            text = f"{name} is no endpoint; write https://HOST or http://HOST:PORT, without credentials"
+            raise StoreError(text, Exit.USAGE)
+
+
+def _is_endpoint(text: str) -> bool:
+    try:
+        return bool(re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w./~-]*)?", text)) and urlsplit(text).port != 0
+    except ValueError:
+        return False

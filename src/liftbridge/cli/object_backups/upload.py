@@ -1,0 +1,226 @@
+"""`liftbridge backup -o s3://...`: one backup from its lease to its manifest, and what it deletes afterwards.
+
+A backup takes the number behind the newest one, sends its objects under that number, and then creates the
+manifest. Of two backups with the same number, the storage lets only one create it.
+
+Invariants:
+- However a backup ends, those before it stay as they are, until a newer one exists.
+- A run deletes its own objects only when it knows that its manifest does not exist.
+
+Tests: tests/cli/test_object_backups.py.
+"""
+
+from __future__ import annotations
+
+import argparse
+import secrets
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+import trio
+
+from liftbridge import client as lc
+from liftbridge.cli.backup_file import BackupFileError
+from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.object_backups import manifest as manifests
+from liftbridge.cli.object_backups.incremental import IncrementalBackup, Uploads
+from liftbridge.cli.object_backups.leases import Lease
+from liftbridge.cli.object_backups.manifest import DATA, Manifest, backup_of, manifest_name
+from liftbridge.cli.object_backups.pruning import prune
+from liftbridge.cli.object_backups.store import Address, Listed, MissingError, Store, StoreError, TakenError
+from liftbridge.cli.output import Output, counted, note, plain
+from liftbridge.proto import backup_pb2
+
+WATCH_SECONDS = 1.0
+
+_T = TypeVar("_T")
+
+
+async def _blocking(call: Callable[..., _T], *arguments: object) -> _T:
+    return await trio.to_thread.run_sync(call, *arguments, abandon_on_cancel=True)
+
+
+async def back_up(
+    options: argparse.Namespace, client: lc.Client, output: Output, names: Sequence[str]
+) -> None:
+    """Make a backup, and say what it has. Raises CommandError and LiftbridgeError."""
+    address = Address.of(options.output)
+    if address.number is not None:
+        raise CommandError(f"a backup gets the next number by itself; write -o {address}", Exit.USAGE)
+    store = Store(address)
+    lease = Lease(store, "backup", time.time_ns())
+    try:
+        await _blocking(lease.take)
+        await _wait_for_others(store, lease)
+        run = _Run(store, client, full=options.full)
+        fault = await run.make(names, deletions=not options.all)
+        deleted = await _blocking(run.clean_up, lease, options.keep)
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(lease.release)
+    made = run.summary
+    where = f"{store}#{made.number}"
+    if fault is not None:
+        raise CommandError(f"{fault}; everything else is in {where}", fault.status)
+    output.result(
+        f"{counted(made.messages, 'message')} of {counted(made.streams, 'stream')} are in {plain(where)}; "
+        f"sent {counted(run.messages, 'message')}, {store.sent} bytes in {counted(store.requests, 'request')}"
+        + (f"; deleted {counted(len(deleted), 'older backup')}" if deleted else ""),
+        {
+            "file": where,
+            "backup": made.number,
+            "streams": run.saved,
+            "messages": made.messages,
+            "bytes": made.bytes,
+            "sent_messages": run.messages,
+            "sent_bytes": store.sent,
+            "requests": store.requests,
+            "deleted_backups": deleted,
+        },
+    )
+
+
+async def _wait_for_others(store: Store, lease: Lease) -> None:
+    """Wait until earlier backups have ended or expired. Raises CommandError if one shows that it lives."""
+    first: dict[str, float] = {}
+    while True:
+        earlier = {
+            name: each.written
+            for name, each in (await _blocking(lease.others)).items()
+            if each.kind == "backup" and not each.expired and name < lease.name
+        }
+        if not earlier:
+            return
+        if not first:
+            note(f"another backup to {store} runs or was killed; waiting some seconds to see which")
+        if any(first.setdefault(name, written) != written for name, written in earlier.items()):
+            raise CommandError(f"another backup to {store} runs; try again when it has ended", Exit.EXISTS)
+        await trio.sleep(WATCH_SECONDS)
+
+
+class _Run:
+    """One attempt at the next backup.
+
+    Attributes:
+        messages: how many it has sent.
+        saved: the streams that it has completely.
+    """
+
+    def __init__(self, store: Store, client: lc.Client, *, full: bool) -> None:
+        self.summary = backup_pb2.Summary(run=secrets.token_hex(8))
+        self.messages = 0
+        self.saved: list[str] = []
+        self._store = store
+        self._client = client
+        self._full = full
+        self._listed: Mapping[str, Listed] = {}
+
+    async def make(self, names: Sequence[str], *, deletions: bool) -> CommandError | None:
+        """Send the objects and the manifest. Returns what `Backup.fault` does."""
+        store, summary = self._store, self.summary
+        base = await _blocking(self._base)
+        await self._check_base(base, names)
+        self._listed = await _blocking(store.list, DATA)
+        lost = sum(each.name not in self._listed for each in base.objects())
+        if lost:
+            note(
+                f"{store} has lost {counted(lost, 'object')} of backup {base.summary.number}; this backup "
+                "sends again what the streams still have. Check the lifecycle rules of the bucket"
+            )
+        async with trio.open_nursery() as tasks:
+            uploads = Uploads(store, summary.number, summary.run, tasks)
+            backup = IncrementalBackup(self._client, names, base, {} if self._full else self._listed, uploads)
+            await backup.run()
+        fault = backup.fault(deletions=deletions)
+        self.messages, self.saved = uploads.messages, backup.saved
+        self._summarize(backup.manifest, complete=fault is None)
+        await _blocking(self._commit, backup.manifest, uploads.names)
+        return fault
+
+    def _base(self) -> Manifest:
+        """Choose the number, and return the backup before it."""
+        newest = max(manifests.numbers(self._store), default=0)
+        self.summary.number = newest + 1
+        try:
+            base = Manifest.load(self._store, newest) if newest else Manifest()
+        except MissingError:
+            raise self._overtaken() from None
+        except BackupFileError as error:
+            if not self._full:
+                raise CommandError(f"{error}. --full makes a backup that does not need it") from None
+            base = Manifest()
+        self.summary.parent_run = base.summary.run
+        return base
+
+    async def _check_base(self, base: Manifest, names: Sequence[str]) -> None:
+        if not base.summary.number:
+            return
+        where = f"{self._store}#{base.summary.number}"
+        # After a disaster, a timer would replace the backups with those of an empty cluster.
+        if base.summary.cluster_id != (await self._client.cluster.status()).cluster_id and not self._full:
+            raise CommandError(
+                f"{where} is of another cluster; choose another path, or give --full once to go on there",
+                Exit.EXISTS,
+            )
+        left_out = sorted((base.streams.keys() - names) & (await self._client.metadata()).streams.keys())
+        if left_out:
+            note(
+                f"{where} has stream {left_out[0]}, and this backup does not. Restores take the newest "
+                "backup, and --keep counts all: give each choice of streams a path of its own"
+            )
+
+    def _summarize(self, manifest: Manifest, *, complete: bool) -> None:
+        summary = manifest.summary = self.summary
+        summary.created, summary.cluster_id = manifest.header.created, manifest.header.cluster_id
+        summary.complete, summary.streams = complete, len(self.saved)
+        for partition in manifest.all_partitions():
+            for each in partition.objects:
+                summary.messages += min(each.messages, each.last_offset + 1 - partition.first_offset)
+                summary.bytes += each.bytes
+                summary.new_bytes += each.bytes if backup_of(each.name) == summary.number else 0
+
+    def _commit(self, manifest: Manifest, sent: Sequence[str]) -> None:
+        """Create the manifest. Raises CommandError if another backup was faster."""
+        store, number = self._store, self.summary.number
+        if max(manifests.numbers(store), default=0) >= number:
+            raise self._overtaken(sent)
+        try:
+            store.put(manifest_name(number), manifest.encoded(), new=True)
+        except TakenError:
+            # The library repeats a request whose answer was lost, so the manifest may be this one.
+            if manifests.summary(store, number).run != self.summary.run:
+                raise self._overtaken(sent) from None
+        if max(manifests.numbers(store), default=0) > number and not self._has_successor():
+            # The number was free only because `--keep` has deleted its manifest, and these objects with it.
+            store.delete([manifest_name(number)])
+            raise self._overtaken()
+
+    def _has_successor(self) -> bool:
+        try:
+            return manifests.summary(self._store, self.summary.number + 1).parent_run == self.summary.run
+        except MissingError:
+            return False
+
+    def _overtaken(self, sent: Sequence[str] = ()) -> CommandError:
+        with suppress(StoreError):  # `--keep` deletes them, too
+            self._store.delete(sent)
+        text = f"another backup to {self._store} has ended first, and this one is dropped; run it again"
+        return CommandError(text, Exit.EXISTS)
+
+    def clean_up(self, lease: Lease, keep: int | None) -> list[int]:
+        """Delete what interrupted runs have left, and old backups. Returns the numbers of those."""
+        store, number = self._store, self.summary.number
+        try:
+            if keep is not None:
+                return prune(store, lease, keep)
+            # These were listed before this run had sent anything.
+            left = [name for name in self._listed if backup_of(name) == number]
+            store.delete(left + [name for name, each in lease.others().items() if each.expired])
+        except CommandError as error:
+            if keep is not None:
+                text = f"{store}#{number} is made, but --keep has failed: {error}"
+                raise CommandError(text, error.status) from None
+            note(f"what earlier backups have left behind stays: {error}")
+        return []

@@ -1,0 +1,83 @@
+"""A backup in object storage as the source of a table.
+
+The manifest has the offsets and times of all objects, so a scan fetches only those that it needs.
+
+Invariant: all scans read the backup that was chosen when the table was made. Nothing is written, so
+`backup --keep` may delete it; that is an error of the scan.
+
+Tests: tests/cli/test_object_backups.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Generator, Iterator
+from contextlib import contextmanager
+from itertools import dropwhile
+
+from liftbridge._table import Span
+from liftbridge.cli.backup_file import gap_text
+from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.object_backups.reading import Reader, objects_until
+from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.subscription import logger
+from liftbridge.client.table import Piece, TableError
+from liftbridge.client.table_query import LATEST, Query
+from liftbridge.client.values import Gap
+from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.tables.backup import concerns, taken
+
+
+class ObjectBackup:
+    """The `Source`. Raises NotFoundError and TableError."""
+
+    def __init__(self, url: str, query: Query) -> None:
+        self._query = query
+        with _table_errors():
+            self._reader = Reader(url, lambda text: logger.warning("%s", text))
+            manifest = self._reader.manifest(None if query.until == LATEST else query.until)
+        store = self._reader.store
+        if query.stream not in manifest.streams:
+            text = f"{store} has no stream {query.stream!r}; it has {', '.join(manifest.streams) or 'none'}"
+            raise NotFoundError(StatusCode.NOT_FOUND, text)
+        definition = api_pb2.CreateStreamRequest.FromString(manifest.streams[query.stream].definition)
+        numbers = query.chosen(range(max(1, definition.partitions)))
+        stored = manifest.partitions.get(query.stream, {})
+        self._partitions = [stored[number] for number in numbers if number in stored]
+        for gap in manifest.gaps:
+            if concerns(gap, query.stream, numbers):
+                logger.warning("%s: %s", store, gap_text(gap))
+
+    def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
+        query = self._query
+        wanted = [(each, self._objects(each)) for each in self._partitions]
+        total, done = sum(len(objects) for _, objects in wanted), 0
+        with _table_errors():
+            for partition, objects in wanted:
+                number = partition.partition
+                span = Span(
+                    max(query.first or 0, partition.first_offset), query.last, query.since, query.until
+                )
+                for blocks in self._reader.contents(objects):
+                    done += 1
+                    for block in blocks:
+                        yield Piece(number, taken(block.messages, span, self._reader.store), done / total)
+                    if enough is not None and number in enough:
+                        break
+
+    def _objects(self, partition: backup_pb2.StoredPartition) -> list[backup_pb2.StoredObject]:
+        query = self._query
+        first = query.first or 0
+        within = [o for o in partition.objects if o.last_offset >= first and o.first_offset <= query.last]
+        return list(
+            dropwhile(lambda each: each.newest_time < query.since, objects_until(within, query.until))
+        )
+
+
+@contextmanager
+def _table_errors() -> Iterator[None]:
+    try:
+        yield
+    except CommandError as error:
+        if error.status is Exit.NOT_FOUND:
+            raise NotFoundError(StatusCode.NOT_FOUND, str(error)) from None
+        raise TableError(str(error)) from None
