@@ -72,13 +72,39 @@ def test_wrong_command_line_exits_with_2_and_names_the_help(arguments, text):
     assert done.out == ""
 
 
-@pytest.mark.parametrize("subjects", [("--subject", "a.1", "--subject", "a.2"), ("--subject", "a.1,a.2")])
-def test_several_subjects_are_refused(subjects):
-    done = cli(None, "stream", "create", "two", *subjects, status=2)
-    assert "a stream records one subject, not 'a.1' and 'a.2': create a stream for each" in done.err
-    assert ("if 'a.1,a.2' is one subject, create the stream with liftbridge.client" in done.err) == (
-        len(subjects) == 2
-    )
+@pytest.mark.parametrize("flags", ["--subject {0}.a --subject {0}.b", "--subject {0}.a,{0}.b"])
+def test_several_subjects_are_created_shown_and_edited(shared, flags):
+    name = fresh()
+    a, b, c = (f"{name}.{end}" for end in "abc")
+    done = cli(shared, "stream", "create", name, *flags.format(name).split())
+    assert done.out == f"stream {name} records {a}, {b}\n"
+    assert f"subject  {a}\nsubject  {b}\n" in cli(shared, "stream", "info", name).out
+    assert f"{a},{b}" in cli(shared, "stream", "list").out
+    assert f"which stream {name!r} records" in cli(shared, "subscribe", b, status=3).err
+    assert f"has no subject {c!r}" in cli(shared, "stream", "edit", name, "--remove-subject", c, status=3).err
+    done = cli(shared, "stream", "edit", name, "--add-subject", c, "--remove-subject", b)
+    assert done.out == f"stream {name} is changed\n    records {c}\n    records {b} no more\n"
+    (info,) = cli(shared, "stream", "info", name, "--json").documents
+    assert (info["subject"], info["more_subjects"]) == (a, [c])
+    server_user, *_ = cli(shared, "nats-permissions", "--json").documents
+    assert {a, b, c}.intersection(server_user["subscribe"]["allow"]) == {a, c}
+
+
+def test_backups_and_copies_have_the_subjects(shared, tmp_path):
+    name, file = fresh(), str(tmp_path / "backup")
+
+    def more(stream):
+        return cli(shared, "stream", "info", stream, "--json").documents[0].get("more_subjects")
+
+    cli(shared, "stream", "create", name, "--subject", f"{name}.a,{name}.b")
+    cli(shared, "backup", name, "-o", file)
+    assert f"--subject {name}.a,{name}.b" in cli(shared, "stream", "copy", name, f"{name}-own").err
+    assert more(f"{name}-own") is None
+    cli(shared, "stream", "copy", name, f"{name}-two", "--subject", f"{name}.x", "--subject", f"{name}.y")
+    assert more(f"{name}-two") == [f"{name}.y"]
+    cli(shared, "stream", "delete", name)
+    cli(shared, "restore", file)
+    assert more(name) == [f"{name}.b"]
 
 
 def test_create_with_an_existing_name_is_refused(shared):

@@ -82,10 +82,18 @@ def test_several_programs_start_at_the_same_time(shared):
     assert sorted(results) == [False] * 7 + [True]
 
 
-def test_several_subjects_are_refused(shared):
+def test_existing_stream_needs_all_subjects_and_may_have_more(shared, caplog):
+    name = fresh()
+    a, b = f"{name}.a", f"{name}.b"
+
     async def scenario():
         async with lc.connect(shared.address) as client:
-            with pytest.raises(TypeError, match=r"records one subject, and this is \['a', 'b'\]"):
-                await client.create_stream(fresh(), ["a", "b"])
+            assert await client.create_stream(name, [a, b])
+            assert not await client.create_stream(name, [b, a], exist_ok=True)
+            assert not caplog.records
+            assert not await client.create_stream(name, a, exist_ok=True)
+            assert f"it records {a!r} and {b!r}" in caplog.text
+            with pytest.raises(lc.StreamExistsError, match="not 'c'"):
+                await client.create_stream(name, [a, "c"], exist_ok=True)
 
     run("trio", scenario)

@@ -25,7 +25,7 @@ def test_recorders_are_the_partitions_whose_subjects_overlap(changes, wanted):
     for name, subject, count in changes:
         streams[name] = subject, min(count, 1) if subject.endswith(">") else count
         if count:
-            index.put(name, *streams[name])
+            index.put(name, [subject], streams[name][1])
         else:
             index.remove(name)
     assert sorted(index.recorders(wanted)) == sorted(

@@ -16,7 +16,7 @@ from calls import (
 from harness import Server
 from secured import MODEL, Files
 
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto.api_pb2 import PublishRequest, PublishToSubjectRequest
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
@@ -36,6 +36,8 @@ def _files(tmp_path_factory):
         "p, dev, dev-*, CreateStream",
         "p, dev, dev-*, Subscribe",
         "p, dev, dev.*, RecordSubject",
+        "p, dev, dev-*, EditStream",
+        "p, editor, dev-*, EditStream",
         "p, dev, dev-*, Publish",
         "p, dev, dev.*, PublishToSubject",
         "p, billing, s*, SetCursor",
@@ -69,6 +71,29 @@ def test_stream_requires_the_right_to_read_its_subject(files, server, admin):
     create(dev, "dev-own", "dev.own")
     publish(dev, "dev-own", b"1")
     assert [message.value for message in read_all(admin, "dev-own")] == [b"1"]
+
+
+def test_each_subject_requires_the_right(files, server, admin):
+    dev = files.api(server, "dev")
+    for subject, more in (("dev.a", ["dev.b", "payroll"]), ("", ["payroll", "dev.b"])):
+        with refused(DENIED, "not authorized to call RecordSubject on resource 'payroll'"):
+            dev.CreateStream(api_pb2.CreateStreamRequest(name="dev-two", subject=subject, moreSubjects=more))
+    create(dev, "dev-two", "dev.a", moreSubjects=["dev.b"])
+
+    def edit(client, **fields):
+        with grpc.secure_channel(f"localhost:{server.grpc_port}", files.credentials(client)) as channel:
+            request = cluster_pb2.EditStreamRequest(stream="dev-two", **fields).SerializeToString()
+            channel.unary_unary("/liftbridge.cluster.Cluster/EditStream")(request, timeout=TIMEOUT)
+
+    with refused(DENIED, "not authorized to call RecordSubject on resource 'payroll'"):
+        edit("dev", add_subjects=["dev.c", "payroll"])
+    with refused(DENIED, "not authorized to call CreateStream on resource 'dev-two'"):
+        edit("editor", add_subjects=["dev.c"])
+    edit("editor", remove_subjects=["dev.b"])
+    publish(dev, "dev-two", ackInbox="dev.c")
+    edit("dev", add_subjects=["dev.c"])
+    with refused(DENIED, "is the subject of a stream"):
+        publish(dev, "dev-two", ackInbox="dev.c")
 
 
 def test_cursors_require_only_their_own_right(files, server, admin):

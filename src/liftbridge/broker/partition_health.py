@@ -71,6 +71,7 @@ class Source(enum.Enum):
     """The sources of the problems of a partition with a usable log. Each has at most one at a time."""
 
     SUBSCRIPTION = "subscription"  # NATS does not deliver
+    MORE_SUBJECTS = "more subjects"  # it delivers the first subject, but not all others
     WRITES = "writes"  # the log can be read, but not written
     DAMAGE = "damage"  # some offsets are damaged
     DIFFERENCE = "difference"  # replicas have different messages

@@ -75,8 +75,9 @@ def _run(options: argparse.Namespace) -> int:
 async def _ask(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     streams = (await client.metadata()).streams.values()
     subjects = [
-        f"{stream.subject}.{number}" if number else stream.subject
+        f"{subject}.{number}" if number else subject
         for stream in streams
+        for subject in stream.subjects
         for number in stream.partitions
     ]
     _print(options, [*subjects, *options.subject], output)

@@ -390,10 +390,10 @@ async def _why_no_ack(client: lc.Client, subject: str) -> str:
     """What may be wrong when nobody acknowledges a message to a subject."""
     with contextlib.suppress(lc.RpcError):
         stream = await client.stream(subject)
-        if stream.subject != subject:
+        if subject not in stream.subjects:
             return (
                 f"no ack came: {subject!r} is the name of a stream, which records the subject "
-                f"{stream.subject!r}; publish on that, or to the stream with --stream"
+                f"{' and '.join(map(repr, stream.subjects))}; publish on that, or to the stream with --stream"
             )
     return (
         f"no ack came for what was published on {subject!r}; perhaps no stream records the subject "

@@ -34,8 +34,9 @@ from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.object_backups import is_url
 from liftbridge.cli.output import Output, note, plain, time_as_text
 from liftbridge.cli.session import Parser, add_connection, completes, ending, run
+from liftbridge.cli.stream_info import more_subjects
 from liftbridge.cli.stream_settings import duration_text
-from liftbridge.cli.values import argument, check_text, duration, moment, unix_time
+from liftbridge.cli.values import argument, check_text, duration, moment, subject_list, unix_time
 
 CURSORS_AT_ONCE = 64
 DELETE_SECONDS = 30.0
@@ -75,9 +76,10 @@ def parser() -> argparse.ArgumentParser:
     )
     top.add_argument(
         "--subject",
-        type=argument(check_text),
+        action="extend",
+        type=argument(subject_list),
         metavar="SUBJECT",
-        help="record this NATS subject (default: that of the backup, with --as the new name)",
+        help="record this NATS subject; may be repeated (default: as in the backup, with --as the new name)",
     )
     top.add_argument(
         "--retention-max-age",
@@ -188,14 +190,14 @@ def _show(options: argparse.Namespace, output: Output) -> None:
     """Read the whole file, and show its streams."""
     rows = []
     cursors: Counter[str] = Counter()
-    subjects: dict[str, str] = {}
+    subjects: dict[str, Sequence[str]] = {}
     with _blocks(options) as blocks:
         for block in blocks:
             if block.HasField("cursors"):
                 cursors[block.cursors.stream] += len(block.cursors.cursors)
             elif block.HasField("stream"):
                 definition = api_pb2.CreateStreamRequest.FromString(block.stream.definition)
-                subjects[block.stream.name] = definition.subject
+                subjects[block.stream.name] = [definition.subject, *definition.moreSubjects]
             elif block.HasField("partition_end"):
                 end = block.partition_end
                 if not options.stream or end.stream in options.stream:
@@ -211,7 +213,8 @@ def _show(options: argparse.Namespace, output: Output) -> None:
                 "messages": messages,
                 "next_offset": following,
                 "positions": cursors[stream],
-                "subject": subjects.get(stream, ""),
+                "subject": subjects.get(stream, [""])[0],
+                **more_subjects(subjects.get(stream, ())),
             }
         )
     output.table(("STREAM", "PARTITION", "MESSAGES", "NEXT OFFSET"), rows)
@@ -236,7 +239,7 @@ class Choices:
 
     streams: Sequence[str]
     name: str | None
-    subject: str | None
+    subjects: Sequence[str] | None
     retention_max_age: timedelta | None
     what: str = "restore"
 
@@ -377,12 +380,15 @@ class Restore:
                 raise CommandError(text, Exit.EXISTS)
 
     async def _create(self, stream: backup_pb2.Stream) -> None:
+        from liftbridge.client.stream_subjects import put_subjects, several_subjects
+
         if not self._is_wanted(stream.name):
             return
         definition = api_pb2.CreateStreamRequest.FromString(stream.definition)
         definition.name = self._choices.name or stream.name
-        before = definition.subject
-        definition.subject = self._choices.subject or self._choices.name or before
+        before = [definition.subject, *definition.moreSubjects]
+        subjects = list(self._choices.subjects or ([self._choices.name] if self._choices.name else before))
+        put_subjects(definition, subjects)
         if self._choices.retention_max_age is not None:
             # Rounded up: 0 would mean that there is no limit.
             age = -(-self._choices.retention_max_age // timedelta(milliseconds=1))
@@ -390,11 +396,12 @@ class Restore:
             definition.retentionMaxAge.value = age
         restore_id = secrets.token_bytes(16)
         try:
-            replicas = await self._client.cluster.begin_restore(
-                definition.SerializeToString(), restore_id=restore_id
-            )
+            with several_subjects(definition):
+                replicas = await self._client.cluster.begin_restore(
+                    definition.SerializeToString(), restore_id=restore_id
+                )
         except lc.InvalidArgumentError as error:
-            if definition.subject == before or definition.subject not in error.message:
+            if subjects == before or not any(subject in error.message for subject in subjects):
                 raise
             text = f"{error.message}; choose another name, or another subject with --subject"
             raise CommandError(text) from error
@@ -404,10 +411,10 @@ class Restore:
         )
         if replicas < definition.replicationFactor:
             note(f"stream {definition.name} has {replicas} replicas, not {definition.replicationFactor}")
-        if definition.subject != before and not self._choices.subject:
+        if subjects != before and not self._choices.subjects:
             note(
-                f"stream {definition.name} records subject {definition.subject}; with --subject {before} it "
-                f"records what {stream.name} did"
+                f"stream {definition.name} records subject {subjects[0]}; with --subject {','.join(before)} "
+                f"it records what {stream.name} did"
             )
 
     async def _set_cursors(self, cursors: backup_pb2.Cursors) -> None:

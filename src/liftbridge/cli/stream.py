@@ -38,17 +38,17 @@ from liftbridge.cli.stream_contents import (
     state_of,
 )
 from liftbridge.cli.stream_copy import add_copy
-from liftbridge.cli.stream_info import show
+from liftbridge.cli.stream_info import more_subjects, show
 from liftbridge.cli.stream_readers import show_readers
 from liftbridge.cli.stream_settings import CREATABLE, add_settings
-from liftbridge.cli.values import whole
+from liftbridge.cli.values import argument, subject_list, whole
 from liftbridge.metadata.words import RESERVED_NAMES
 
 
 def parser() -> argparse.ArgumentParser:
     top = Parser(prog="liftbridge stream", description="Create, look at and change streams.")
     actions = top.add_subparsers(metavar="ACTION", required=True)
-    _add_create(actions.add_parser("create", help="create a stream on a NATS subject"))
+    _add_create(actions.add_parser("create", help="create a stream on NATS subjects"))
 
     listing = actions.add_parser("list", help="list the streams")
     listing.add_argument("--all", action="store_true", help="the server's own streams, too")
@@ -63,7 +63,7 @@ def parser() -> argparse.ArgumentParser:
     add_partitions(readers)
     add_call(readers, show_readers)
 
-    change = actions.add_parser("edit", help="change settings of a stream")
+    change = actions.add_parser("edit", help="change settings and subjects of a stream")
     _add_name(change)
     add_edit(change)
     add_call(change, edit)
@@ -108,35 +108,13 @@ def parser() -> argparse.ArgumentParser:
     return top
 
 
-class _OneSubject(argparse.Action):
-    """The option --subject: several subjects are an error, where argparse would keep the last one."""
-
-    def __call__(
-        self,
-        parser: argparse.ArgumentParser,
-        namespace: argparse.Namespace,
-        values: object,
-        option_string: str | None = None,
-    ) -> None:
-        before = getattr(namespace, self.dest)
-        subjects = ([] if before is None else [before]) + str(values).split(",")
-        if len(subjects) > 1:
-            text = (
-                f"a stream records one subject, not {' and '.join(map(repr, subjects))}: create a stream for "
-                "each, or record all with a wildcard such as 'shop.*'"
-            )
-            if before is None:
-                text += f"; if {values!r} is one subject, create the stream with liftbridge.client"
-            raise argparse.ArgumentError(self, text)
-        setattr(namespace, self.dest, values)
-
-
 def _add_create(create: argparse.ArgumentParser) -> None:
     create.add_argument("name")
     create.add_argument(
         "--subject",
-        action=_OneSubject,
-        help="NATS subject to record, wildcards allowed (default: the name)",
+        action="extend",
+        type=argument(subject_list),
+        help="NATS subject to record, wildcards allowed; may be repeated (default: the name)",
     )
     create.add_argument("--partitions", type=whole(1), default=1, metavar="N", help="(default: 1)")
     create.add_argument(
@@ -150,7 +128,7 @@ def _add_create(create: argparse.ArgumentParser) -> None:
     create.add_argument(
         "--if-not-exists",
         action="store_true",
-        help="an existing stream is no error, unless it records another subject; it stays as it is",
+        help="an existing stream is no error, unless it lacks a subject; it stays as it is",
     )
     add_settings(create, text="What is left out is as the server has it.", create=True)
     add_call(create, _create)
@@ -161,20 +139,25 @@ def _add_name(action: argparse.ArgumentParser) -> None:
 
 
 async def _create(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-    subject = options.subject if options.subject is not None else options.name
+    subjects = list(dict.fromkeys(options.subject or [options.name]))
     created = await client.create_stream(
         options.name,
-        subject,
+        subjects,
         partitions=options.partitions,
         replication_factor=options.replication_factor,
         group=options.group,
         exist_ok=options.if_not_exists,
         **{name: getattr(options, name) for name in CREATABLE},
     )
-    partitions = options.partitions if created else len((await client.stream(options.name)).partitions)
+    partitions = options.partitions
+    if not created:
+        info = await client.stream(options.name)
+        subjects, partitions = list(info.subjects), len(info.partitions)
+    listed = plain(", ".join(subjects))
     output.result(
-        f"stream {plain(options.name)} {'' if created else 'exists and '}records {plain(subject)}",
-        {"stream": options.name, "subject": subject, "partitions": partitions}
+        f"stream {plain(options.name)} {'' if created else 'exists and '}records {listed}",
+        {"stream": options.name, "subject": subjects[0], "partitions": partitions}
+        | more_subjects(subjects)
         | ({"created": created} if options.if_not_exists else {}),
     )
 
@@ -186,8 +169,9 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: Output) 
     )
     contents = await fetch(client)
     documents = [_document(info, partitions_of(info, contents)) for info in streams]
-    for document in documents:
-        output.document(document)
+    for info, document in zip(streams, documents, strict=True):
+        output.document(document | more_subjects(info.subjects))
+        document["subject"] = ",".join(info.subjects)
     headings = ("STREAM", "SUBJECT", "PARTITIONS", "OFFSETS", "STATE", "CREATED", "PROBLEM")
     texts: dict[str, Callable[[Any], object]] = {
         "messages": count_cell,

@@ -13,7 +13,7 @@ from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, plain
 from liftbridge.cli.session import confirm, run
 from liftbridge.cli.stream_settings import EDITABLE, add_settings, settings_document, shown_settings
-from liftbridge.cli.values import argument, stop_position
+from liftbridge.cli.values import argument, stop_position, subject_list
 
 _NAMES = [name.replace("_", "-") for name in EDITABLE]
 
@@ -28,23 +28,53 @@ def add_edit(parser: argparse.ArgumentParser) -> None:
         metavar="SETTING",
         help="follow the server's configuration again, such as `--reset retention-max-age`; may be repeated",
     )
+    for flag, text in (
+        ("--add-subject", "record this NATS subject, too"),
+        ("--remove-subject", "record this subject no more; its messages stay"),
+    ):
+        parser.add_argument(
+            flag,
+            action="extend",
+            type=argument(subject_list),
+            metavar="SUBJECT",
+            help=f"{text}; may be repeated",
+        )
     add_settings(parser, text="What is left out stays as it is.", create=False)
 
 
 async def edit(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-    """Change settings, and print those that have changed."""
+    """Change settings and subjects, and print those that have changed."""
     changes = {name: getattr(options, name) for name in EDITABLE if getattr(options, name) is not None}
     reset = [name.replace("-", "_") for name in options.reset]
-    if not changes and not reset:
+    added, removed = options.add_subject or [], options.remove_subject or []
+    if not (changes or reset or added or removed):
         raise CommandError("say what to change, such as --retention-max-age 7d", Exit.USAGE)
-    settings = await client.cluster.edit_stream(options.name, **changes, reset=reset)
+    if removed:
+        await _check_recorded(client, options.name, removed)
+    settings = await client.cluster.edit_stream(
+        options.name, **changes, reset=reset, add_subjects=added, remove_subjects=removed
+    )
+    subjects = {"added_subjects": added, "removed_subjects": removed} if added or removed else {}
     if output.as_json:
-        output.document({"stream": options.name, "settings": settings_document(settings)})
+        output.document({"stream": options.name, "settings": settings_document(settings), **subjects})
         return
     output.line(f"stream {plain(options.name)} is changed")
+    for subject in added:
+        output.line(f"    records {plain(subject)}")
+    for subject in removed:
+        output.line(f"    records {plain(subject)} no more")
     for flag, value, whose in shown_settings(settings):
         if flag.replace("-", "_") in {*changes, *reset}:
             output.line(f"    {flag} {value}{' (as the server has it)' if whose == 'server' else ''}")
+
+
+async def _check_recorded(client: lc.Client, name: str, subjects: list[str]) -> None:
+    """Raise CommandError for a subject that a stream lacks. Servers accept it, because calls are repeated."""
+    recorded = (await client.stream(name)).subjects
+    for subject in subjects:
+        if subject not in recorded:
+            text = f"stream {name!r} has no subject {subject!r}; it has {', '.join(map(repr, recorded))}"
+            raise CommandError(text, Exit.NOT_FOUND)
 
 
 def add_purge(parser: argparse.ArgumentParser) -> None:

@@ -19,7 +19,7 @@ from liftbridge.cli.deferred import backup_pb2, lc, trio
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, counted, plain
 from liftbridge.cli.session import PREFIX, add_connection, completes, run, target
-from liftbridge.cli.values import argument, check_text, duration
+from liftbridge.cli.values import argument, check_text, duration, subject_list
 from liftbridge.metadata.words import RESERVED_NAMES
 
 _WAITING_BLOCKS = 2
@@ -31,8 +31,9 @@ def add_copy(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("copy", type=argument(check_text), help="the name of the new stream")
     parser.add_argument(
         "--subject",
-        type=argument(check_text),
-        help="NATS subject that the copy records (default: its name if that is new, else the same)",
+        action="extend",
+        type=argument(subject_list),
+        help="NATS subject that the copy records; may be repeated (default: its name if new, else the same)",
     )
     parser.add_argument(
         "--retention-max-age",

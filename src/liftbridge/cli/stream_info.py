@@ -44,6 +44,7 @@ async def show(options: argparse.Namespace, client: lc.Client, output: Output) -
             {
                 "stream": info.name,
                 "subject": info.subject,
+                **more_subjects(info.subjects),
                 "created": info.creation_timestamp,
                 "partitions": [partition_document(partition) for partition in partitions],
                 "bytes": _size_of(partitions),
@@ -54,7 +55,8 @@ async def show(options: argparse.Namespace, client: lc.Client, output: Output) -
         return
     size = _size_of(partitions)
     output.line(f"stream   {plain(info.name)}")
-    output.line(f"subject  {plain(info.subject)}")
+    for subject in info.subjects:
+        output.line(f"subject  {plain(subject)}")
     output.line(f"created  {time_as_text(info.creation_timestamp)}\n")
     output.table(*partition_table(partitions, people=output.terminal))
     output.line(f"\nsize     {'unknown' if size is None else size_text(size)}\n")
@@ -65,6 +67,11 @@ async def show(options: argparse.Namespace, client: lc.Client, output: Output) -
     if output.terminal:
         output.line("")
         show_summary(output, await find_readers(client, info.name))
+
+
+def more_subjects(subjects: Sequence[str]) -> dict[str, Sequence[str]]:
+    """The field of JSON that a stream has if it records more than its first subject."""
+    return {"more_subjects": subjects[1:]} if len(subjects) > 1 else {}
 
 
 async def _describe(client: lc.Client, name: str) -> StreamDescription | None:

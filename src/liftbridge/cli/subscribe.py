@@ -178,7 +178,7 @@ async def _stream(client: lc.Client, name: str) -> StreamInfo:
         from liftbridge.metadata.recorded_subjects import matches
 
         for info in (await client.metadata()).streams.values():
-            if matches(info.subject.split("."), name.split(".")):
+            if any(matches(subject.split("."), name.split(".")) for subject in info.subjects):
                 text = f"{name!r} is a subject, which stream {info.name!r} records: subscribe to that"
                 raise CommandError(text, Exit.NOT_FOUND) from None
         raise

@@ -171,3 +171,9 @@ def argument(parse: Callable[[str], _T]) -> Callable[[str], _T]:
             raise argparse.ArgumentTypeError(str(error)) from None
 
     return parsed
+
+
+def subject_list(text: str) -> list[str]:
+    """Read NATS subjects that are separated by commas, as the command `nats` does."""
+    check_text(text)
+    return [subject.strip() for subject in text.split(",")] if "," in text else [text]

@@ -40,6 +40,7 @@ from liftbridge.client.partitioners import Partitioner
 from liftbridge.client.publish_call import choose_partition, publish_one, refusal_of
 from liftbridge.client.publishing import Publisher
 from liftbridge.client.routing import CURSORS, Router, open_router
+from liftbridge.client.stream_subjects import put_subjects, several_subjects, subjects_of
 from liftbridge.client.subscription import OnGap, Subscription, Wanted, leader_info
 from liftbridge.client.table_call import TableCall
 from liftbridge.client.values import (
@@ -85,7 +86,7 @@ class Client(TableCall):
     async def create_stream(
         self,
         name: str,
-        subject: str | None = None,
+        subject: str | Sequence[str] | None = None,
         *,
         partitions: int = 1,
         replication_factor: int = 1,
@@ -115,8 +116,9 @@ class Client(TableCall):
 
         Args:
             name: unique in the cluster.
-            subject: the NATS subject to record, wildcards allowed; the name if it is None.
-            partitions: partition 0 records the subject, partition n `<subject>.<n>`.
+            subject: the NATS subject to record, wildcards allowed, or a list of them; the name if it is None.
+                Messages that are published to the stream by its name get the first one.
+            partitions: partition 0 records each subject, partition n `<subject>.<n>`.
             replication_factor: copies; -1 for one on every server.
             group: load-balance group, a NATS queue group.
             exist_ok: a stream of that name may exist. It stays as it is, and a warning is logged if it has
@@ -129,25 +131,21 @@ class Client(TableCall):
             Whether it was created; False if it existed.
 
         Raises:
-            StreamExistsError: a stream of that name exists; with `exist_ok`, one that records another
+            StreamExistsError: a stream of that name exists; with `exist_ok`, one that lacks a
                 subject. If an earlier attempt of this call was cut off, the text says so: that one may have
                 created it.
             InvalidArgumentError: the server refuses name, subject or a setting.
-            TypeError: `subject` is a list. A stream records one subject.
+            UnsupportedError: there are several subjects, and the server knows only streams with one.
         """
         arguments = locals()
-        if subject is not None and not isinstance(subject, str):
-            raise TypeError(
-                f"a stream records one subject, and this is {subject!r}: create a stream for each, or record "
-                "all with a wildcard such as 'shop.*'"
-            )
+        subjects = subjects_of(name if subject is None else subject)
         request = api_pb2.CreateStreamRequest(
             name=name,
-            subject=name if subject is None else subject,
             group=group,
             partitions=partitions,
             replicationFactor=replication_factor,
         )
+        put_subjects(request, subjects)
         for setting, value in requested(arguments).items():
             field = SETTINGS[setting].request_field
             if SETTINGS[setting].kind == "word":
@@ -156,7 +154,8 @@ class Client(TableCall):
                 getattr(request, field).SetInParent()
                 getattr(request, field).value = value
         try:
-            await self._call("CreateStream", request, timeout)
+            with several_subjects(request):
+                await self._call("CreateStream", request, timeout)
         except StreamExistsError as error:
             if not exist_ok:
                 if error.cut_off:
@@ -169,7 +168,7 @@ class Client(TableCall):
         await compare(
             await self._router.stream(name, timeout),
             self.cluster,
-            subject=request.subject,
+            subjects=subjects,
             partitions=partitions,
             replication_factor=replication_factor,
             settings={setting: arguments[setting] for setting in SETTINGS},

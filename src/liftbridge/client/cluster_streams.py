@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from liftbridge.client.cluster_calls import OperatorCalls, Problem, value_of
+from liftbridge.client.stream_subjects import check_edited, edit_of_subjects, subjects_of
 from liftbridge.client.values import Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.stream_settings import SETTINGS
@@ -180,13 +181,17 @@ class StreamCalls(OperatorCalls):
         dedup_window: timedelta | None = None,
         nats_acks: bool | None = None,
         reset: Collection[str] = (),
+        add_subjects: str | Sequence[str] = (),
+        remove_subjects: str | Sequence[str] = (),
         timeout: float | None = None,
     ) -> StreamSettings:
-        """Change settings of a stream, which goes on meanwhile.
+        """Change settings and subjects of a stream, which goes on meanwhile.
 
         Args:
             name: of the stream.
             reset: names of settings that are to follow the server's configuration again.
+            add_subjects: NATS subjects to record, too. The stream has subscribed to them when this returns.
+            remove_subjects: subjects to record no more, but not the first one. Stored messages stay.
 
         The other arguments are those of `create_stream`; None leaves a setting as it is. Compression applies
         to files that begin later. Encryption cannot be changed.
@@ -196,11 +201,16 @@ class StreamCalls(OperatorCalls):
 
         Raises:
             NotFoundError: there is no such stream.
-            InvalidArgumentError: the server refuses a setting; nothing has changed.
+            InvalidArgumentError: the server refuses a setting or a subject; nothing has changed.
+            UnsupportedError: the server knows only streams with one subject.
         """
         settings = cluster_pb2.StreamSettings(**requested(locals()))
         request = cluster_pb2.EditStreamRequest(stream=name, settings=settings, reset=sorted(reset))
-        response = await self._call("EditStream", request, timeout)
+        request.add_subjects.extend(subjects_of(add_subjects))
+        request.remove_subjects.extend(subjects_of(remove_subjects))
+        with edit_of_subjects(request):
+            response = await self._call("EditStream", request, timeout)
+        check_edited(request, response)
         return settings_of(response.settings)
 
     async def purge_stream(

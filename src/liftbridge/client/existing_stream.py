@@ -1,8 +1,8 @@
 """Compares a stream that exists with the one that `create_stream(..., exist_ok=True)` asked for.
 
-Another subject is an error, because the stream would record other messages than the program expects. Other
-differences are a warning: operators add partitions and edit settings, and programs have to start after that.
-What this client may not ask is not compared.
+A missing subject is an error, because the stream would lack messages that the program expects. Other
+differences are a warning: operators add subjects and partitions and edit settings, and programs have to start
+after that. What this client may not ask is not compared.
 
 Tests: tests/client/test_client_existing_stream.py.
 """
@@ -10,7 +10,7 @@ Tests: tests/client/test_client_existing_stream.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -25,7 +25,7 @@ async def compare(
     info: StreamInfo,
     cluster: Cluster,
     *,
-    subject: str,
+    subjects: Sequence[str],
     partitions: int,
     replication_factor: int,
     settings: Mapping[str, Any],
@@ -34,12 +34,15 @@ async def compare(
     """Compare a stream with what was asked for. `settings` are arguments of `create_stream`; None is any.
 
     Raises:
-        StreamExistsError: it records another subject.
+        StreamExistsError: it lacks one of the subjects.
     """
-    if info.subject != subject:
-        text = f"stream {info.name!r} exists and records the subject {info.subject!r}, not {subject!r}"
+    recorded = " and ".join(map(repr, info.subjects))
+    if missing := [subject for subject in subjects if subject not in info.subjects]:
+        text = f"stream {info.name!r} exists and records the subject {recorded}, not {missing[0]!r}"
         raise StreamExistsError(StatusCode.ALREADY_EXISTS, text)
     found = list(_differences(info, partitions, replication_factor))
+    if len(info.subjects) > len(subjects):
+        found.append(f"it records {recorded}")
     asked = {name: value for name, value in settings.items() if value is not None}
     if asked:
         found += await _other_settings(info.name, cluster, asked, timeout)

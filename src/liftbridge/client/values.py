@@ -203,6 +203,13 @@ class StreamInfo:
     subject: str
     creation_timestamp: int
     partitions: Mapping[int, PartitionInfo]
+    more_subjects: tuple[str, ...] = ()
+    """What it records besides `subject`."""
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        """All NATS subjects that it records."""
+        return (self.subject, *self.more_subjects)
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,6 +289,7 @@ def metadata_of(response: Any) -> Metadata:
             entry.name: StreamInfo(
                 name=entry.name,
                 subject=entry.subject,
+                more_subjects=tuple(entry.moreSubjects),
                 creation_timestamp=entry.creationTimestamp,
                 partitions={number: partition_of(entry.partitions[number]) for number in entry.partitions},
             )

@@ -18,6 +18,7 @@ from liftbridge import client as lc
 from liftbridge.cli import publish_again
 from liftbridge.cli.exits import CommandError
 from liftbridge.cli.group_members import delete_group
+from liftbridge.cli.values import subject_list
 from liftbridge.console.answers import RefusedError
 from liftbridge.console.arguments import OFFERED, Arguments, setting, setting_flag
 from liftbridge.console.command_line import Command, Flags, flag, switch
@@ -56,13 +57,17 @@ def _partition_flags(given: Arguments) -> Flags:
 def _create_command(given: Arguments) -> Command:
     name = given.text("name")
     flags = (
-        *flag("--subject", given.text("subject", name), name),
+        *(("--subject", subject) for subject in _subjects(given) if _subjects(given) != [name]),
         *flag("--partitions", given.whole("partitions", 1, 1), 1),
         *flag("--replication-factor", given.whole("replicas", 1, -1), 1),
         *flag("--group", given.text("group", "")),
         *_setting_flags(given),
     )
     return Command("stream create", (name,), flags)
+
+
+def _subjects(given: Arguments) -> list[str]:
+    return subject_list(given.text("subject", given.text("name")))
 
 
 def _settings(given: Arguments) -> dict[str, Any]:
@@ -78,13 +83,13 @@ async def _create(client: lc.Client, given: Arguments) -> Document:
     name = given.text("name")
     await client.create_stream(
         name,
-        given.text("subject", name),
+        _subjects(given),
         partitions=given.whole("partitions", 1, 1),
         replication_factor=given.whole("replicas", 1, -1),
         group=given.text("group", ""),
         **_settings(given),
     )
-    return {"done": f"Stream {name} records {given.text('subject', name)}"}
+    return {"done": f"Stream {name} records {', '.join(_subjects(given))}"}
 
 
 async def _delete(client: lc.Client, given: Arguments) -> Document:

@@ -38,6 +38,7 @@ class StreamSummary:
 
     name: str
     subject: str
+    """All subjects, separated by commas."""
     created: int
     """In ns since the epoch."""
     internal: bool
@@ -207,7 +208,7 @@ def summary_of(
     newest = [each.newest_time or each.last_received for each in contents]
     return StreamSummary(
         name=info.name,
-        subject=info.subject,
+        subject=", ".join(info.subjects),
         created=info.creation_timestamp,
         internal=info.name in RESERVED_NAMES,
         partitions=len(partitions),

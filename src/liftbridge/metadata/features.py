@@ -61,6 +61,10 @@ def level_of(operation: Operation) -> int:
         return 4  # earlier versions refuse a consumer that is a member already
     if isinstance(operation, WithdrawReplicas) and operation.leader_epochs:
         return 1  # the first version ignored them
+    if isinstance(operation, CreateStream) and operation.more_subjects:
+        return 4  # earlier versions would record only the first subject
+    if isinstance(operation, EditStream) and (operation.add_subjects or operation.remove_subjects):
+        return 4
     if isinstance(operation, CreateStream):
         return _level_of_settings(operation.settings.given())
     if isinstance(operation, EditStream):

@@ -149,6 +149,7 @@ class Stream:
         resume_all: whether a publish to one paused partition resumes them all.
         guarantees: the settings that elections depend on.
         after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
+        more_subjects: what it records besides `subject`, with the same rule for partitions.
     """
 
     name: str
@@ -161,9 +162,25 @@ class Stream:
     resume_all: bool = False
     guarantees: Guarantees = NO_MORE
     after_deletion: int = 0
+    more_subjects: tuple[str, ...] = ()
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        return (self.subject, *self.more_subjects)
 
     def partition_subject(self, partition_id: int) -> str:
+        """Return the subject to which servers publish the messages for a partition."""
         return f"{self.subject}.{partition_id}" if partition_id else self.subject
+
+    def partition_subjects(self, partition_id: int) -> tuple[str, ...]:
+        """Return all subjects that a partition records, with `partition_subject` first."""
+        return tuple(f"{each}.{partition_id}" if partition_id else each for each in self.subjects)
+
+
+def subjects_of_request(request: api_pb2.CreateStreamRequest) -> tuple[str, ...]:
+    """Return the different subjects in a client's request. Without any, that is one empty subject."""
+    first = [request.subject] if request.subject or not request.moreSubjects else []
+    return tuple(dict.fromkeys([*first, *request.moreSubjects]))
 
 
 def settings_of_request(request: api_pb2.CreateStreamRequest) -> StreamSettings:

@@ -80,12 +80,14 @@ class CreateStream:
     settings: StreamSettings
     partitions: tuple[Placement, ...]
     guarantees: Guarantees = NO_MORE
+    more_subjects: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
         """Return the encoded operation."""
         body = internal_pb2.CreateStream(
             name=self.name,
             subject=self.subject,
+            more_subjects=self.more_subjects,
             group=self.group,
             stream_id=self.stream_id.bytes,
             creation_ns=self.creation_ns,
@@ -348,6 +350,7 @@ def _decode_create_stream(body: bytes) -> CreateStream:
     return CreateStream(
         name=message.name,
         subject=message.subject,
+        more_subjects=tuple(message.more_subjects),
         group=message.group,
         stream_id=decode_stream_id(message.stream_id),
         creation_ns=message.creation_ns,

@@ -1,7 +1,7 @@
 """Finds out whether a message on a NATS subject would be stored by a stream.
 
-A stream with the subject `a` and three partitions records `a`, `a.1` and `a.2`. Streams without wildcards are
-found by a dictionary lookup, those with wildcards one by one.
+A stream with the subject `a` and three partitions records `a`, `a.1` and `a.2`. Subjects without wildcards
+are found by a dictionary lookup, those with wildcards one by one.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ class RecordedSubjects:
         self._partitions: dict[str, int] = {}
         self._patterns: list[tuple[list[str], int]] = []
         for stream in streams:
-            tokens, count = stream.subject.split("."), len(stream.partitions)
-            if {"*", ">"}.isdisjoint(tokens):
-                self._partitions[stream.subject] = max(count, self._partitions.get(stream.subject, 0))
-            else:
-                self._patterns.append((tokens, count))
+            for subject in stream.subjects:
+                tokens, count = subject.split("."), len(stream.partitions)
+                if {"*", ">"}.isdisjoint(tokens):
+                    self._partitions[subject] = max(count, self._partitions.get(subject, 0))
+                else:
+                    self._patterns.append((tokens, count))
 
     def __contains__(self, subject: str) -> bool:
         """Whether a stream records all messages on a subject, which may have wildcards."""

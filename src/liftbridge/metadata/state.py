@@ -62,6 +62,7 @@ from liftbridge.metadata.replicas import Changed, Changes
 from liftbridge.metadata.stream_changes import changed as changed_stream
 from liftbridge.metadata.stream_changes import check_change
 from liftbridge.metadata.stream_operations import StreamOperation
+from liftbridge.metadata.stream_subjects import check_subjects
 from liftbridge.proto import internal_pb2
 
 SNAPSHOT_VERSION = 1
@@ -324,10 +325,12 @@ class ClusterState:
             raise invalid("a stream needs a name and a subject")
         if not operation.partitions:
             raise invalid(f"stream {operation.name!r} needs at least one partition")
+        check_subjects((operation.subject, *operation.more_subjects), len(operation.partitions))
         self._check_placed(operation, 0)
 
     def _check_add_partitions(self, operation: AddPartitions) -> None:
-        count = len(self._same_stream(operation).partitions)
+        stream = self._same_stream(operation)
+        count = len(stream.partitions)
         if operation.first != count:
             raise MetadataError(
                 MetadataCode.FAILED_PRECONDITION,
@@ -335,6 +338,7 @@ class ClusterState:
             )
         if not operation.partitions:
             raise invalid(f"the operation adds no partition to stream {operation.name!r}")
+        check_subjects(stream.subjects, count + len(operation.partitions))
         self._check_placed(operation, count)
 
     def _check_placed(self, operation: CreateStream | AddPartitions, first: int) -> None:
@@ -376,6 +380,7 @@ class ClusterState:
         return Stream(
             name=operation.name,
             subject=operation.subject,
+            more_subjects=operation.more_subjects,
             group=operation.group,
             stream_id=operation.stream_id,
             creation_ns=operation.creation_ns,
@@ -466,6 +471,7 @@ def _encode_stream(stream: Stream) -> internal_pb2.StreamState:
     return internal_pb2.StreamState(
         name=stream.name,
         subject=stream.subject,
+        more_subjects=stream.more_subjects,
         group=stream.group,
         stream_id=stream.stream_id.bytes,
         creation_ns=stream.creation_ns,
@@ -504,6 +510,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> Stream:
     return Stream(
         name=message.name,
         subject=message.subject,
+        more_subjects=tuple(message.more_subjects),
         group=message.group,
         stream_id=decode_stream_id(message.stream_id),
         creation_ns=message.creation_ns,

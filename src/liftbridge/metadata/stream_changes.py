@@ -17,6 +17,7 @@ from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.model import Guarantees, Partition, Stream, StreamSettings
 from liftbridge.metadata.pausing import no_such_partition
 from liftbridge.metadata.stream_operations import EditStream, PurgeStream, StreamOperation
+from liftbridge.metadata.stream_subjects import edited_subjects
 from liftbridge.stream_settings import FIELDS
 
 
@@ -26,6 +27,7 @@ def check_change(stream: Stream, operation: StreamOperation) -> None:
         unknown = [name for name in operation.reset if name not in FIELDS]
         if unknown:
             raise invalid(f"there is no setting {unknown[0]!r}")
+        edited_subjects(stream, operation.add_subjects, operation.remove_subjects)
         return
     for purge in operation.partitions:
         if not 0 <= purge.partition < len(stream.partitions):
@@ -51,6 +53,7 @@ def changed(index: int, stream: Stream, operation: StreamOperation) -> Stream:
     return replace(
         stream,
         settings=edited(stream.settings, operation.settings, operation.reset),
+        more_subjects=edited_subjects(stream, operation.add_subjects, operation.remove_subjects)[1:],
         guarantees=guarantees,
         partitions=tuple(_with_guarantees(index, each, guarantees) for each in stream.partitions),
     )

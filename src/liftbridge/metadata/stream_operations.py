@@ -1,4 +1,4 @@
-"""Operations that change an existing stream: its settings, and where its messages begin.
+"""Operations that change an existing stream: its settings and subjects, and where its messages begin.
 
 `stream_changes.py` has their effects.
 
@@ -27,7 +27,7 @@ from liftbridge.proto import internal_pb2
 
 @dataclass(frozen=True, slots=True)
 class EditStream:
-    """Change settings of a stream. NOT_FOUND as in `DeleteStream`.
+    """Change settings and subjects of a stream. NOT_FOUND as in `DeleteStream`.
 
     Two edits of different settings do not undo each other, because an edit has only what it changes.
 
@@ -36,6 +36,7 @@ class EditStream:
         settings: those that change. None leaves a setting as it is.
         reset: names of settings that become None: the server's configuration holds again.
         guarantees: of the stream afterwards. Only what follows from changed settings is used.
+        add_subjects, remove_subjects: see `stream_subjects.py`.
     """
 
     name: str
@@ -43,6 +44,8 @@ class EditStream:
     settings: StreamSettings
     reset: tuple[str, ...] = ()
     guarantees: Guarantees = NO_MORE
+    add_subjects: tuple[str, ...] = ()
+    remove_subjects: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
         """The stored form."""
@@ -51,6 +54,8 @@ class EditStream:
             stream_id=self.stream_id.bytes,
             settings=encode_settings(self.settings),
             reset=self.reset,
+            add_subjects=self.add_subjects,
+            remove_subjects=self.remove_subjects,
             guarantees=encode_guarantees(self.guarantees),
         )
         return envelope(internal_pb2.EDIT_STREAM, body)
@@ -112,6 +117,8 @@ def _decode_edit(body: bytes) -> EditStream:
         stream_id=decode_stream_id(message.stream_id),
         settings=decode_settings(message.settings),
         reset=tuple(message.reset),
+        add_subjects=tuple(message.add_subjects),
+        remove_subjects=tuple(message.remove_subjects),
         guarantees=decode_guarantees(message.guarantees),
     )
 

@@ -6,7 +6,7 @@ a tree of tokens, so a search does not depend on the number of streams that reco
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from liftbridge.metadata.recorded_subjects import partition_of_token
 
@@ -32,22 +32,24 @@ class SubjectIndex:
 
     def __init__(self) -> None:
         self._root = _Node()
-        self._subjects: dict[str, str] = {}
+        self._subjects: dict[str, Sequence[str]] = {}
 
-    def put(self, stream: str, subject: str, partitions: int) -> None:
-        """Add or replace a stream."""
+    def put(self, stream: str, subjects: Sequence[str], partitions: int) -> None:
+        """Add or replace a stream. Its subjects differ from each other."""
         self.remove(stream)
-        node = self._root
-        for token in subject.split("."):
-            node = node.children.setdefault(token, _Node())
-        node.streams[stream] = partitions
-        self._subjects[stream] = subject
+        for subject in subjects:
+            node = self._root
+            for token in subject.split("."):
+                node = node.children.setdefault(token, _Node())
+            node.streams[stream] = partitions
+        self._subjects[stream] = subjects
 
     def remove(self, stream: str) -> None:
         """Remove a stream, if it is there."""
-        if stream not in self._subjects:
-            return
-        tokens = self._subjects.pop(stream).split(".")
+        for subject in self._subjects.pop(stream, ()):
+            self._remove(stream, subject.split("."))
+
+    def _remove(self, stream: str, tokens: list[str]) -> None:
         nodes = [self._root]
         for token in tokens:
             nodes.append(nodes[-1].children[token])
@@ -58,7 +60,7 @@ class SubjectIndex:
 
     def recorders(self, subject: str) -> Iterator[tuple[str, int]]:
         """Yield the stream and the id of each partition that gets some of the messages on a subject, which
-        may have wildcards."""
+        may have wildcards. A partition comes once for each of its subjects that does."""
         tokens = subject.split(".")
         nodes = [self._root]
         for place, token in enumerate(tokens, 1):

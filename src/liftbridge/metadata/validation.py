@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from liftbridge.metadata.errors import invalid
 from liftbridge.metadata.model import Stream, StreamSettings
@@ -29,6 +29,7 @@ MAX_PARTITIONS = 100_000
 # nats-server reads at most 4096 bytes of a command line. A subject shares this space with a reply subject or
 # a queue group.
 MAX_SUBJECT_BYTES = 2048
+MAX_SUBJECTS = 256
 MAX_GROUP_BYTES = 1024
 
 # Letters and digits of all scripts.
@@ -48,6 +49,7 @@ def check_create_stream(
     partitions: int,
     settings: StreamSettings,
     namespace: str,
+    more_subjects: Sequence[str] = (),
 ) -> int:
     """Check a client's request to create a stream, without the cluster state.
 
@@ -55,6 +57,7 @@ def check_create_stream(
         name, subject, group, partitions: as in the request.
         settings: the overrides in the request.
         namespace: the cluster's namespace; subjects below it are internal.
+        more_subjects: each is checked by itself. `stream_subjects.py` compares them.
 
     Returns the number of partitions to create. Raises MetadataError INVALID_ARGUMENT.
     """
@@ -66,10 +69,31 @@ def check_create_stream(
     _check_name(name)
     _check_foreign_subject(subject, namespace)
     _check_group(group)
-    partitions = _resolve_partitions(partitions, subject)
+    partitions = resolve_partitions(partitions, subject)
     check_settings(settings)
     _check_answers(subject, settings)
+    check_subject_count([subject, *more_subjects])
+    check_more_subjects(more_subjects, settings, namespace)
     return partitions
+
+
+def check_subject_count(subjects: Collection[str]) -> None:
+    """Check the number of subjects for one stream; MetadataError INVALID_ARGUMENT."""
+    if len(subjects) > MAX_SUBJECTS:
+        raise invalid(
+            f"a stream records at most {MAX_SUBJECTS} subjects, and these are {len(subjects)}; use wildcards "
+            "such as 'shop.*'"
+        )
+
+
+def check_more_subjects(subjects: Sequence[str], settings: StreamSettings, namespace: str) -> None:
+    """Check subjects that a stream with these settings is to record; MetadataError INVALID_ARGUMENT."""
+    for subject in subjects:
+        if not subject:
+            raise invalid("one of the subjects is empty")
+        check_stream_subject(subject)
+        _check_foreign_subject(subject, namespace)
+        _check_answers(subject, settings)
 
 
 def resolve_replication_factor(requested: int, brokers: int, marked: int = 0) -> int:
@@ -103,7 +127,7 @@ def check_add_partitions(name: str, subject: str, partitions: int) -> None:
     """Check the number of partitions of a stream on a NATS subject; MetadataError INVALID_ARGUMENT."""
     if name in RESERVED_NAMES:
         raise invalid(f"stream {name!r} is internal, and its number of partitions cannot change")
-    _resolve_partitions(partitions, subject)
+    resolve_partitions(partitions, subject)
 
 
 def check_delete_stream(name: str) -> None:
@@ -112,12 +136,21 @@ def check_delete_stream(name: str) -> None:
         raise invalid(f"stream {name!r} is the server's own and cannot be deleted")
 
 
-def check_edit_stream(stream: Stream, settings: StreamSettings, reset: Collection[str]) -> None:
-    """Check a client's request to change settings of a stream; MetadataError INVALID_ARGUMENT."""
+def check_edit_stream(
+    stream: Stream,
+    settings: StreamSettings,
+    reset: Collection[str],
+    added: Collection[str] = (),
+    removed: Collection[str] = (),
+) -> None:
+    """Check a client's request to change settings of a stream, and to add and remove subjects; MetadataError
+    INVALID_ARGUMENT."""
     _check_not_reserved(stream.name, "its settings cannot be changed")
     check_settings(settings)
     changed = {*reset, *settings.given()}
-    if not changed:
+    check_subject_count(added)
+    check_subject_count(removed)
+    if not (changed or added or removed):
         raise invalid(f"no setting of stream {stream.name!r} is to be changed")
     for name in changed:
         if name not in FIELDS:
@@ -129,7 +162,9 @@ def check_edit_stream(stream: Stream, settings: StreamSettings, reset: Collectio
             f"encryption of stream {stream.name!r} cannot be changed, because stored messages would stay as "
             "they are; create another stream and copy them"
         )
-    _check_answers(stream.subject, settings)
+    for subject in stream.subjects:
+        if subject not in removed:
+            _check_answers(subject, settings)
     fewest = min(len(partition.target) for partition in stream.partitions)
     if (settings.min_isr or 0) > fewest:
         raise invalid(
@@ -248,7 +283,8 @@ def _check_group(group: str) -> None:
         raise invalid(f"group {shown(group)} is longer than {MAX_GROUP_BYTES} bytes")
 
 
-def _resolve_partitions(requested: int, subject: str) -> int:
+def resolve_partitions(requested: int, subject: str) -> int:
+    """Return the number of partitions of a stream on a subject; MetadataError INVALID_ARGUMENT."""
     if requested < 0:
         raise invalid(f"partitions must not be negative, got {requested}")
     if requested > MAX_PARTITIONS:

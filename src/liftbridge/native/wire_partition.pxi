@@ -422,9 +422,7 @@ cdef class PartitionSink(Sink):
             self.local_inboxes = (<object> router).inboxes
             self.local_data = <const uint8_t*> PyBytes_AS_STRING(self.local_inboxes)
             self.local_length = len(self.local_inboxes)
-        self.internal = internal
-        self.internal_data = <const uint8_t*> PyBytes_AS_STRING(internal)
-        self.internal_length = len(internal)
+        self.skip_subjects(internal)
         self.batch_offset = next_offset
         self.last_timestamp = last_timestamp
         self.reason = ""
@@ -473,6 +471,12 @@ cdef class PartitionSink(Sink):
         self.named = name
         self.json_data = <const uint8_t*> PyBytes_AS_STRING(name)
         self.json_length = len(name)
+
+    def skip_subjects(self, bytes internal) -> None:
+        """Replace the argument `internal`."""
+        self.internal = internal
+        self.internal_data = <const uint8_t*> PyBytes_AS_STRING(internal)
+        self.internal_length = len(internal)
 
     @property
     def holding(self) -> bool:

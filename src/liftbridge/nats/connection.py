@@ -289,8 +289,22 @@ class NatsConnection:
             raise NatsPermissionError(f"NATS refuses the subscription to {subject!r}: {ping.refusal}")
         return sid
 
+    def request(self, subject: str, sink: Sink, queue: str, on_change: Callable[[str], None]) -> int:
+        """Do the same without waiting for the answer, which `wait_answers` does."""
+        subscription = self._subscriptions.add(subject, queue, sink, on_change)
+        self._parser.attach(subscription.sid, sink)
+        if self._link is not None:
+            self._link.ping(subscription)
+        return subscription.sid
+
+    async def wait_answers(self) -> None:
+        """Wait until NATS has answered all requests so far, unless it is silent or there is no connection."""
+        link = self._link
+        if link is not None and link.pings:
+            await link.wait_answer(link.pings[-1])
+
     def unsubscribe(self, sid: int) -> None:
-        """End a subscription. Messages in flight are dropped and counted."""
+        """End a subscription, also one that is being finished. Messages in flight are dropped and counted."""
         self._subscriptions.remove(sid)
         for link in self._links:
             link.unsubscribe([sid])

@@ -123,8 +123,8 @@ class Subscriptions:
         return subscription
 
     def remove(self, sid: int) -> None:
-        """End a subscription."""
-        del self._wanted[sid]
+        """End a subscription, unless it has ended."""
+        self._wanted.pop(sid, None)
         self._missing.pop(sid, None)
 
     def resolve(self, subscription: Subscription, refusal: str) -> None:

@@ -76,7 +76,7 @@ class NullableBool(_message.Message):
     def __init__(self, value: bool = ...) -> None: ...
 
 class CreateStreamRequest(_message.Message):
-    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks")
+    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks", "moreSubjects")
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +100,7 @@ class CreateStreamRequest(_message.Message):
     COMPACTTOMBSTONES_FIELD_NUMBER: _ClassVar[int]
     DEDUPWINDOW_FIELD_NUMBER: _ClassVar[int]
     NATSACKS_FIELD_NUMBER: _ClassVar[int]
+    MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
     subject: str
     name: str
     group: str
@@ -123,7 +124,8 @@ class CreateStreamRequest(_message.Message):
     compactTombstones: NullableBool
     dedupWindow: NullableInt64
     natsAcks: NullableBool
-    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ...) -> None: ...
+    moreSubjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ..., moreSubjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CreateStreamResponse(_message.Message):
     __slots__ = ()
@@ -275,7 +277,7 @@ class Broker(_message.Message):
     def __init__(self, id: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., partitionCount: _Optional[int] = ..., leaderCount: _Optional[int] = ...) -> None: ...
 
 class StreamMetadata(_message.Message):
-    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp")
+    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp", "moreSubjects")
     class Error(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         OK: _ClassVar[StreamMetadata.Error]
@@ -294,12 +296,14 @@ class StreamMetadata(_message.Message):
     ERROR_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     CREATIONTIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     error: StreamMetadata.Error
     partitions: _containers.MessageMap[int, PartitionMetadata]
     creationTimestamp: int
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ...) -> None: ...
+    moreSubjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ConsumerGroupMetadata(_message.Message):
     __slots__ = ("groupId", "error", "coordinator", "epoch")

@@ -331,20 +331,26 @@ class StreamSettings(_message.Message):
     def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age: _Optional[int] = ..., cleaner_interval: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age: _Optional[int] = ..., compact_enabled: bool = ..., compact_tombstones: bool = ..., compact_max_goroutines: _Optional[int] = ..., auto_pause_time: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., encryption: bool = ..., dedup_window: _Optional[int] = ..., nats_acks: bool = ..., own: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EditStreamRequest(_message.Message):
-    __slots__ = ("stream", "settings", "reset")
+    __slots__ = ("stream", "settings", "reset", "add_subjects", "remove_subjects")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     RESET_FIELD_NUMBER: _ClassVar[int]
+    ADD_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     stream: str
     settings: StreamSettings
     reset: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, stream: _Optional[str] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ...) -> None: ...
+    add_subjects: _containers.RepeatedScalarFieldContainer[str]
+    remove_subjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stream: _Optional[str] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ..., add_subjects: _Optional[_Iterable[str]] = ..., remove_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EditStreamResponse(_message.Message):
-    __slots__ = ("settings",)
+    __slots__ = ("settings", "subjects")
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     settings: StreamSettings
-    def __init__(self, settings: _Optional[_Union[StreamSettings, _Mapping]] = ...) -> None: ...
+    subjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PurgeStreamRequest(_message.Message):
     __slots__ = ("stream", "partitions", "before_offset", "before_time", "everything", "before_offsets", "dry_run")

@@ -137,7 +137,7 @@ class Guarantees(_message.Message):
     def __init__(self, min_isr: _Optional[int] = ..., unclean_election: bool = ..., synced: bool = ...) -> None: ...
 
 class CreateStream(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "guarantees")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "guarantees", "more_subjects")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -146,6 +146,7 @@ class CreateStream(_message.Message):
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
+    MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -154,7 +155,8 @@ class CreateStream(_message.Message):
     settings: StreamSettings
     partitions: _containers.RepeatedCompositeFieldContainer[Placement]
     guarantees: Guarantees
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ...) -> None: ...
+    more_subjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class AddPartitions(_message.Message):
     __slots__ = ("name", "stream_id", "first", "partitions")
@@ -181,18 +183,22 @@ class DeleteStream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., request: _Optional[int] = ..., noted: bool = ...) -> None: ...
 
 class EditStream(_message.Message):
-    __slots__ = ("name", "stream_id", "settings", "reset", "guarantees")
+    __slots__ = ("name", "stream_id", "settings", "reset", "guarantees", "add_subjects", "remove_subjects")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     RESET_FIELD_NUMBER: _ClassVar[int]
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
+    ADD_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     stream_id: bytes
     settings: StreamSettings
     reset: _containers.RepeatedScalarFieldContainer[str]
     guarantees: Guarantees
-    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ...) -> None: ...
+    add_subjects: _containers.RepeatedScalarFieldContainer[str]
+    remove_subjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., add_subjects: _Optional[_Iterable[str]] = ..., remove_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Purge(_message.Message):
     __slots__ = ("partition", "before", "leader_epoch")
@@ -547,7 +553,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "guarantees", "after_deletion")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "guarantees", "after_deletion", "more_subjects")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -558,6 +564,7 @@ class StreamState(_message.Message):
     RESUME_ALL_FIELD_NUMBER: _ClassVar[int]
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
     AFTER_DELETION_FIELD_NUMBER: _ClassVar[int]
+    MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -568,7 +575,8 @@ class StreamState(_message.Message):
     resume_all: bool
     guarantees: Guarantees
     after_deletion: int
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ...) -> None: ...
+    more_subjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GroupSubscription(_message.Message):
     __slots__ = ("stream", "partitions")

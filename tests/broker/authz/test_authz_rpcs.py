@@ -40,7 +40,9 @@ def request_of(method: str, resource: str):
     """A request of a method, about a resource."""
     message = getattr(api_pb2, SERVICE.methods_by_name[method].input_type.name)()
     for check in API_RPCS[method].checks:
-        if check.field:
+        if check.subjects:
+            getattr(message, check.field).append(resource)
+        elif check.field:
             *path, name = check.field.split(".")
             setattr(reduce(getattr, path, message), name, resource)
     return message
@@ -92,7 +94,7 @@ def test_every_action_is_documented():
 @pytest.mark.parametrize("method", [name for name in API_RPCS if not API_RPCS[name].per_message])
 async def test_method_with_several_actions_requires_all_of_them(tmp_path, method):
     checks = API_RPCS[method].checks
-    rules = [f"p, joe, {check.resource or 'r1'}, {check.action}" for check in checks]
+    rules = {f"p, joe, {check.resource or 'r1'}, {check.action}" for check in checks}
     context, request = call(f"/proto.API/{method}"), request_of(method, "r1")
     known = f"p, somebody, else, {RECORD_SUBJECT}"  # a policy that knows the action
     over = authorizer(tmp_path, known, *rules).admit(context, request, lambda status: None)
@@ -181,7 +183,7 @@ async def test_method_missing_in_the_authorization_table_is_denied(tmp_path):
 @pytest.mark.parametrize("method", CLUSTER_RPCS)
 async def test_operators_need_the_action_of_the_same_name(tmp_path, method):
     context = call(CLUSTER + method)
-    message = SimpleNamespace(stream="*")
+    message = SimpleNamespace(stream="*", add_subjects=[])
     assert authorizer(tmp_path, f"p, joe, *, {method}").admit(context, message, lambda status: None) is None
     others = [f"p, joe, *, {other}" for other in CLUSTER_RPCS if other != method]
     with pytest.raises(RpcFailedError, match=f"not authorized to call {method} on resource"):

@@ -55,7 +55,7 @@ from liftbridge.broker.parts import Parts
 from liftbridge.grpc_messages import message_frame
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.groups import check_ids
-from liftbridge.metadata.model import Stream, settings_of_request
+from liftbridge.metadata.model import Stream, settings_of_request, subjects_of_request
 from liftbridge.metadata.validation import RESERVED_NAMES, belongs_to_servers, check_publish_subject, shown
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.rpc import (
@@ -131,19 +131,21 @@ class ApiServicer(api_grpc.APIServicer):
     ) -> api_pb2.CreateStreamResponse:
         if lack := self._streams.lack_of_room(input_message.partitions):
             raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, lack)
+        subject, *more_subjects = subjects_of_request(input_message)
         stream = await self._controller.create_stream(
             name=input_message.name,
-            subject=input_message.subject,
+            subject=subject,
+            more_subjects=more_subjects,
             group=input_message.group,
             replication_factor=input_message.replicationFactor,
             partitions=input_message.partitions,
             settings=settings_of_request(input_message),
         )
-        if "," in stream.subject:
+        if with_comma := [each for each in stream.subjects if "," in each]:
             logger.warning(
                 "stream %s records the one NATS subject %s: a comma is a part of it, and separates nothing",
                 shown(stream.name),
-                shown(stream.subject),
+                shown(with_comma[0]),
             )
         with trio.move_on_after(LEADERS_SECONDS):
             await self._readiness.wait(stream)

@@ -143,7 +143,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def EditStream(
         self, input_message: cluster_pb2.EditStreamRequest, request: Request
     ) -> cluster_pb2.EditStreamResponse:
-        return cluster_pb2.EditStreamResponse(settings=await self._streams.edit(input_message))
+        return await self._streams.edit(input_message)
 
     async def PurgeStream(
         self, input_message: cluster_pb2.PurgeStreamRequest, request: Request

@@ -149,7 +149,7 @@ class MetadataResponses:
                     entries.append(_field(STREAMS_FIELD, unknown.SerializeToString()))
                     continue
                 known = self._known.get(name)
-                if known is None or known.stream_id != stream.stream_id:
+                if known is None or not known.describes(stream):
                     known = self._known[name] = _Encoded(stream)
                 for model in stream.partitions:
                     self.encoded += known.look_at(model, self._streams.partition(name, model.id))
@@ -167,12 +167,16 @@ class MetadataResponses:
 class _Encoded:
     """The last encoded form of a stream."""
 
-    __slots__ = ("_entry", "_head", "_models", "_partitions", "_seen", "stream_id")
+    __slots__ = ("_entry", "_head", "_models", "_more_subjects", "_partitions", "_seen", "_stream_id")
 
     def __init__(self, stream: Stream) -> None:
-        self.stream_id = stream.stream_id
+        self._stream_id = stream.stream_id
+        self._more_subjects = stream.more_subjects
         self._head = api_pb2.StreamMetadata(
-            name=stream.name, subject=stream.subject, creationTimestamp=stream.creation_ns
+            name=stream.name,
+            subject=stream.subject,
+            moreSubjects=stream.more_subjects,
+            creationTimestamp=stream.creation_ns,
         ).SerializeToString()
         # By partition id: the encoded values, the part that depends only on the metadata, and the whole
         # entry.
@@ -180,6 +184,10 @@ class _Encoded:
         self._models: list[tuple[PartitionModel, bytes]] = []
         self._partitions: list[bytes] = []
         self._entry: bytes | None = None
+
+    def describes(self, stream: Stream) -> bool:
+        """Whether a stream differs from the encoded one only in its partitions."""
+        return self._stream_id == stream.stream_id and self._more_subjects == stream.more_subjects
 
     def look_at(self, model: PartitionModel, partition: Partition | None) -> bool:
         """Encode a partition if it has changed, and return whether it has. Call this in the order of the

@@ -43,7 +43,13 @@ from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
 from liftbridge.log import BatchBuilder, LogError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.model import Stream, Times, request_of_settings, settings_of_request
+from liftbridge.metadata.model import (
+    Stream,
+    Times,
+    request_of_settings,
+    settings_of_request,
+    subjects_of_request,
+)
 from liftbridge.metadata.operations import SetStreamReadonly
 from liftbridge.metadata.pausing import no_such_partition
 from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
@@ -132,10 +138,12 @@ class Restoring:
                 return replicas  # the answer was lost, and the client asks again
             _logger.info("stream %s, whose restore has not ended, is replaced", shown(request.name))
             await self._delete(existing)
+        subjects = subjects_of_request(request)
         for stream_id in ids:
             stream = await self._controller.create_stream(
                 name=request.name,
-                subject=request.subject,
+                subject=subjects[0],
+                more_subjects=subjects[1:],
                 group=request.group,
                 replication_factor=replicas,
                 partitions=request.partitions,
@@ -147,8 +155,8 @@ class Restoring:
             await self._delete(stream)
         raise MetadataError(
             MetadataCode.FAILED_PRECONDITION,
-            f"messages arrive on subject {shown(request.subject)} all the time, and would get offsets of the "
-            "backup; stop their publishers for a moment",
+            f"messages arrive on subject {' or '.join(map(shown, subjects))} all the time, and would get "
+            "offsets of the backup; stop their publishers for a moment",
         )
 
     async def _is_closed_empty(self, stream: Stream, *, replaceable: bool) -> bool:
@@ -278,6 +286,7 @@ def _definition(stream: Stream) -> api_pb2.CreateStreamRequest:
     """The request that would create a stream."""
     request = request_of_settings(stream.settings)
     request.name, request.subject, request.group = stream.name, stream.subject, stream.group
+    request.moreSubjects.extend(stream.more_subjects)
     request.partitions = len(stream.partitions)
     request.replicationFactor = max(len(partition.target) for partition in stream.partitions)
     return request

@@ -1,4 +1,4 @@
-"""Changes existing streams for operators: their settings, and where their messages begin.
+"""Changes existing streams for operators: their settings and subjects, and where their messages begin.
 
 An operator can ask any broker. To purge a stream, that broker first asks the leaders of its partitions up to
 which offset messages may go. Then one operation names these offsets, and every replica applies it, also one
@@ -34,12 +34,12 @@ from liftbridge.metadata.pausing import chosen_partitions
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.stream_changes import edited
 from liftbridge.metadata.stream_operations import EditStream, Purge, PurgeStream
-from liftbridge.metadata.validation import check_edit_stream, check_purge_stream
+from liftbridge.metadata.validation import check_edit_stream, check_more_subjects, check_purge_stream
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.quantities import INT64_MAX, MILLISECOND
 
 PLAN_PURGE = "streams.plan_purge"
-# How long a purge waits for the leaders of the partitions.
+# How long a call waits for the leaders of the partitions.
 LEADERS_SECONDS = 5.0
 # The pause before leaders are asked again that were not ready.
 AGAIN_SECONDS = 0.1
@@ -67,8 +67,10 @@ class StreamAdmin:
         self._pausing = parts[Partitions].pausing
         self._readiness = parts[Partitions].readiness
 
-    async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.StreamSettings:
-        """Change settings of a stream. Returns those that are in effect on this server afterwards."""
+    async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
+        """Change settings and subjects of a stream. Returns those that are in effect on this server
+        afterwards. The leaders have subscribed to new subjects then."""
+        added, removed = tuple(request.add_subjects), tuple(request.remove_subjects)
         settings, reset = requested_settings(request.settings), requested_resets(request.reset)
         if "dedup_window_ms" in reset and settings.dedup_window_ms is None:
             # Each stream has its own, because streams of earlier versions have none.
@@ -78,14 +80,21 @@ class StreamAdmin:
 
         def operation(state: ClusterState) -> EditStream:
             stream = state.stream(request.stream)
-            check_edit_stream(stream, settings, reset)
-            guarantees = self._controller.guarantees_of(edited(stream.settings, settings, reset))
-            return EditStream(stream.name, stream.stream_id, settings, reset, guarantees)
+            check_edit_stream(stream, settings, reset, added, removed)
+            after = edited(stream.settings, settings, reset)
+            check_more_subjects(added, after, self._controller.namespace)
+            guarantees = self._controller.guarantees_of(after)
+            return EditStream(stream.name, stream.stream_id, settings, reset, guarantees, added, removed)
 
         stream = await self._controller.change(operation)
         assert isinstance(stream, Stream), stream
-        await self._wait_applied(stream)
-        return settings_in_effect(stream, partition_settings(self._config, stream))
+        if added or removed:
+            with trio.move_on_after(LEADERS_SECONDS):
+                await self._readiness.wait(stream)
+        else:
+            await self._wait_applied(stream)
+        in_effect = settings_in_effect(stream, partition_settings(self._config, stream))
+        return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects)
 
     async def _wait_applied(self, stream: Stream) -> None:
         with trio.move_on_after(APPLIED_SECONDS):

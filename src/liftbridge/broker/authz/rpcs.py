@@ -17,8 +17,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import islice
 from operator import attrgetter
 from typing import Any
+
+from liftbridge.metadata.validation import MAX_SUBJECTS
 
 API = "/proto.API/"
 CLUSTER = "/liftbridge.cluster.Cluster/"
@@ -36,6 +39,8 @@ class Check:
         groups: whether it is checked only with `tls.client.authz.groups.enabled`. The original server does
             not check the RPCs of consumer groups.
         if_given: whether it is needed only by requests that have a value in `field`.
+        subjects: whether `field` has a list of NATS subjects, and each needs the action.
+        only_with: another field. Only requests that have a value there need the action.
     """
 
     action: str
@@ -43,6 +48,18 @@ class Check:
     resource: str = ""
     groups: bool = False
     if_given: bool = False
+    subjects: bool = False
+    only_with: str = ""
+
+    def resources_of(self, message: Any) -> Sequence[str]:
+        """Return the resources on which a request needs the action."""
+        if self.subjects:
+            # The handler refuses a request that has more.
+            return list(islice(dict.fromkeys(_reader(self.field)(message)), MAX_SUBJECTS + 1))
+        if self.only_with and not _reader(self.only_with)(message):
+            return ()
+        resource = self.resource_of(message)
+        return (resource,) if resource or not self.if_given else ()
 
     def resource_of(self, message: Any) -> str:
         """Return the resource of a request."""
@@ -68,16 +85,15 @@ class Rpc:
         if len(self.checks) == 1:  # as for a publish
             (check,) = self.checks
             return ((check, check.resource_of(message)),)
-        found = [(check, check.resource_of(message)) for check in self.checks]
-        return [(check, resource) for check, resource in found if resource or not check.if_given]
+        return [(check, resource) for check in self.checks for resource in check.resources_of(message)]
 
 
 PUBLISH = "Publish"
 PUBLISH_TO_SUBJECT = "PublishToSubject"
 CREATE_STREAM = "CreateStream"
 RECORD_SUBJECT = "RecordSubject"
-"""Needed for the NATS subject of a new stream, whose messages the client can then read. The original server
-has no such action."""
+"""Needed for each NATS subject that a stream gets, whose messages the client can then read. The original
+server has no such action."""
 
 
 def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> Check:
@@ -86,7 +102,11 @@ def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> Ch
 
 API_RPCS = {
     CREATE_STREAM: Rpc(
-        (Check(CREATE_STREAM, field="name"), Check(RECORD_SUBJECT, field="subject", if_given=True))
+        (
+            Check(CREATE_STREAM, field="name"),
+            Check(RECORD_SUBJECT, field="subject", if_given=True),
+            Check(RECORD_SUBJECT, field="moreSubjects", subjects=True),
+        )
     ),
     "DeleteStream": Rpc((Check("DeleteStream", field="name"),)),
     "PauseStream": Rpc((Check("PauseStream", field="name"),)),
@@ -130,8 +150,16 @@ CLUSTER_RPCS = {
         "BeginRestore",
         "RestoreMessages",
     )
-} | {method: Rpc((Check(method, field="stream"),)) for method in ("EditStream", "PurgeStream")}
+} | {method: Rpc((Check(method, field="stream"),)) for method in ("PurgeStream",)}
 CLUSTER_RPCS["DescribeReaders"] = Rpc((Check("DescribeReaders", field="stream"),))
+# New subjects need the rights to create the stream with them, also under a policy without RecordSubject.
+CLUSTER_RPCS["EditStream"] = Rpc(
+    (
+        Check("EditStream", field="stream"),
+        Check(CREATE_STREAM, field="stream", only_with="add_subjects"),
+        Check(RECORD_SUBJECT, field="add_subjects", subjects=True),
+    )
+)
 
 RPCS = {
     service + method: rpc

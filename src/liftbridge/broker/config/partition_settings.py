@@ -49,6 +49,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
     check_offsets = own.optimistic_concurrency_control
     if check_offsets is None:
         check_offsets = server.concurrency_control and not reserved
+    wildcard_first = any(subject[:1] in ("*", ">") for subject in stream.subjects)
     return PartitionSettings(
         log=_log_options(server, own, tombstones=_has_tombstones(server, stream)),
         sync_policy=own.sync_policy or server.sync_policy,
@@ -61,7 +62,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
         check_offsets=check_offsets,
         nats_acks=(
             not reserved
-            and not records_requests(stream.subject)
+            and not any(map(records_requests, stream.subjects))
             and (server.nats_acks if own.nats_acks is None else own.nats_acks)
         ),
         compact_partitions=own.compact_max_goroutines or server.compact_max_goroutines,
@@ -72,7 +73,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
             else own.auto_pause_disable_if_subscribers
         ),
         # A wildcard at the beginning also matches what the servers of the cluster say to each other.
-        excluded_subjects=f"{config.clustering.namespace}." if stream.subject[:1] in ("*", ">") else "",
+        excluded_subjects=f"{config.clustering.namespace}." if wildcard_first else "",
         own=_own(server, own),
     )
 

@@ -57,7 +57,7 @@ from liftbridge.broker.metadata.raft_node import BusyError, NotLeadingError, Raf
 from liftbridge.metadata import operations
 from liftbridge.metadata.broker_operations import RegisterBroker
 from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import is_known
+from liftbridge.metadata.features import check_level, is_known
 from liftbridge.metadata.model import NO_MORE, Guarantees, Stream, StreamSettings
 from liftbridge.metadata.operations import CreateStream, DeleteStream, Operation, OperationError
 from liftbridge.metadata.placement import Placement, place
@@ -309,7 +309,10 @@ class Controller:
                 if (operation := decide(self.state)) is not None:
                     return operation
         await self._catch_up(deadline)
-        return decide(self.state)
+        if (operation := decide(self.state)) is not None:
+            # An older controller cannot check this. It would skip the fields that it does not know.
+            check_level(operation, self.state.feature_level, self.state.brokers.values())
+        return operation
 
     async def _catch_up(self, deadline: float) -> None:
         """Apply all operations that were committed before this call. Raises NotLeadingError. Raises
@@ -435,6 +438,7 @@ class Controller:
         partitions: int = 0,
         settings: StreamSettings | None = None,
         stream_id: uuid.UUID | None = None,
+        more_subjects: Sequence[str] = (),
     ) -> Stream:
         """Create a stream for a client.
 
@@ -450,6 +454,7 @@ class Controller:
             partitions=partitions,
             settings=settings,
             namespace=self.namespace,
+            more_subjects=more_subjects,
         )
         if settings.encryption and self._encryption_refusal:
             raise MetadataError(
@@ -467,6 +472,7 @@ class Controller:
                 partitions=partitions,
                 settings=settings,
                 stream_id=stream_id,
+                more_subjects=more_subjects,
             )
             if settings.dedup_window_ms is not None or not self._dedup_window_ms:
                 return operation
@@ -488,6 +494,7 @@ class Controller:
         partitions: int,
         settings: StreamSettings,
         stream_id: uuid.UUID | None = None,
+        more_subjects: Sequence[str] = (),
     ) -> CreateStream:
         """Return the operation that creates a stream, with its partitions placed on available brokers.
 
@@ -503,6 +510,7 @@ class Controller:
             settings=settings,
             partitions=self.placed(state, partitions, replication_factor),
             guarantees=self.guarantees_of(settings),
+            more_subjects=tuple(more_subjects),
         )
 
     def placed(self, state: ClusterState, partitions: int, replication_factor: int) -> tuple[Placement, ...]:

@@ -52,8 +52,8 @@ class DirectPaths:
         self._copies.enabled = state.feature_level >= MARKS_LEVEL
 
     def stream_changed(self, stream: Stream) -> None:
-        """Note a stream of the cluster that is new, or has more partitions."""
-        self._index.put(stream.name, stream.subject, len(stream.partitions))
+        """Note a stream of the cluster that is new, or has more partitions or other subjects."""
+        self._index.put(stream.name, stream.subjects, len(stream.partitions))
         self._only.clear()
 
     def stream_deleted(self, name: str) -> None:
@@ -67,8 +67,8 @@ class DirectPaths:
         only = self._only.get(subject)
         if only is None:
             recorders = self._index.recorders(subject)
-            next(recorders, None)
-            only = self._only[subject] = next(recorders, None) is None
+            first = next(recorders, None)
+            only = self._only[subject] = all(each == first for each in recorders)
         return only
 
     def add(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:

@@ -30,6 +30,7 @@ from __future__ import annotations
 import errno
 import logging
 import time
+from collections.abc import Mapping, Sequence
 
 import trio
 
@@ -37,8 +38,9 @@ from liftbridge._wire import NatsParser, PartitionSink, ProtocolError
 from liftbridge.broker.datadir.free_space import write_trial
 from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem
 from liftbridge.broker.partitions.ack_latency import TimedBatch
+from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.partitions.replica_log import ReplicaLog
-from liftbridge.broker.partitions.role import Reception, Role
+from liftbridge.broker.partitions.role import Role
 from liftbridge.broker.replication.followers import Followers
 from liftbridge.log import BatchBuilder
 from liftbridge.metadata.model import Partition as PartitionModel
@@ -126,14 +128,22 @@ class Leading(Role):
         if refusals is not None:
             await refusals.finish()  # in one group, each message reaches one of them
 
-    def _on_subscription_changed(self, reason: str) -> None:
-        """NATS refuses the subscription or has ended it, for `reason`. An empty reason means that it is
-        active. The connection repeats the request until then."""
-        if not self.ended:
-            problem = None
-            if reason:
-                problem = Problem(Cause.NATS_REFUSED, f"NATS does not deliver {self._subject!r}: {reason}")
-            self._data.problems.set(Source.SUBSCRIPTION, problem)
+    def _on_subscription_changed(self, refused: Mapping[str, str]) -> None:
+        """NATS refuses the subscriptions to these subjects or has ended them, for these reasons. The
+        connection repeats the requests. Publishers of gRPC need only the first subject."""
+        if self.ended:
+            return
+        texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
+        first = texts.pop(self._subject, "")
+        other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
+        problems = self._data.problems
+        problems.set(Source.SUBSCRIPTION, Problem(Cause.NATS_REFUSED, first) if first else None)
+        problems.set(Source.MORE_SUBJECTS, Problem(Cause.NATS_REFUSED, other, stores=True) if other else None)
+
+    async def wait_subscribed(self) -> None:
+        """Wait until NATS knows the current subjects."""
+        if self._reception is not None:
+            await self._reception.wait_changed()
 
     @property
     def receives(self) -> bool:
@@ -158,9 +168,11 @@ class Leading(Role):
         self._sink.reason = READONLY if self._sink.readonly else ""
 
     def apply_settings(self) -> None:
-        """Continue with changed settings and guarantees of the stream."""
+        """Continue with changed settings, subjects and guarantees of the stream."""
         self._sink.check_offsets = self._data.settings.check_offsets
         self._sink.json_name = self._data.json_name
+        if self._reception is not None:
+            self._data.adjust(self._reception)
         if self.followers is not None:
             self.followers.machine.guarantee(self._data.stream.guarantees)
         # Acks may wait for a sync or for replicas that are not needed any more.
@@ -215,9 +227,9 @@ class Leading(Role):
         super().end()
         self.refusals, self._reception = self._reception, None
 
-    def hand_over(self, reason: str) -> tuple[PartitionSink, int, str]:
+    def hand_over(self, reason: str) -> tuple[PartitionSink, Sequence[int], str]:
         """Store no more, and refuse the messages that wait for an ack. Returns the sink, which can hold new
-        messages for the next leader, and the id and the queue group of its subscription."""
+        messages for the next leader, and the ids and the queue group of its subscriptions."""
         reception = self._reception
         assert reception is not None, f"{self._data} receives no messages"
         self.ended = True
@@ -254,7 +266,7 @@ class Leading(Role):
         if self.followers is not None:
             self.followers.end()
         self._ingest.resume_reads(self)
-        for source in (Source.SUBSCRIPTION, Source.WRITES, Source.IDS):
+        for source in (Source.SUBSCRIPTION, Source.MORE_SUBJECTS, Source.WRITES, Source.IDS):
             self._data.problems.set(source, None)
 
     def shrink_buffers(self) -> None:

@@ -11,8 +11,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.broker.partition_health import Cause, Problem
+from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.partitions.replica_log import ReplicaLog
-from liftbridge.broker.partitions.role import Reception, Role
+from liftbridge.broker.partitions.role import Role
 
 
 class Offline(Role):

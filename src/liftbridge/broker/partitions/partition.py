@@ -110,7 +110,6 @@ class Partition:
         "ready",
         "replicates_only",
         "stream",
-        "subject",
         "subscribers",
         "waiters",
     )
@@ -151,7 +150,6 @@ class Partition:
             repaired=self.repaired,
         )
         self.prefix = message_prefix(stream.name.encode(), model.id)
-        self.subject = stream.partition_subject(model.id)
         self.replicates_only = replicates_only
         self._state = State.PAUSED if model.paused and not replicates_only else State.OPENING
         self.subscribers = 0
@@ -470,7 +468,8 @@ class Partition:
             self._transition(Event.LEADS)
             if not self.replicates_only:
                 text = "%s leads at offset %d on subject %s"
-                role_changes.info(text, self, data.log.next_offset, self.subject)
+                subjects = ", ".join(self.stream.partition_subjects(self.model.id))
+                role_changes.info(text, self, data.log.next_offset, subjects)
 
     @property
     def _own_group(self) -> str:
@@ -534,11 +533,13 @@ class Partition:
         return self._elected and alone and not model.leader and not model.paused
 
     def apply_settings(self, settings: PartitionSettings) -> None:
-        """Apply changed settings of the stream, whose metadata was applied already."""
+        """Apply changed settings or subjects of the stream, whose metadata was applied already."""
         self._problems.set(Source.METADATA, metadata_problem(self.stream, self.model))
         self.data.apply_settings(settings)
         if self.leading is not None:
             self.leading.apply_settings()
+        if self.data.role.refusals is not None:
+            self.data.adjust(self.data.role.refusals)
         self.waiters.wake()
 
     def _is_epoch_of(self, model: PartitionModel) -> bool:

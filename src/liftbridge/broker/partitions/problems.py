@@ -66,7 +66,12 @@ class Problems:
     def _flaw(self) -> Problem | None:
         """What is wrong with some messages."""
         found = self._found
-        return found.get(Source.DAMAGE) or found.get(Source.DIFFERENCE) or found.get(Source.IDS)
+        return (
+            found.get(Source.MORE_SUBJECTS)
+            or found.get(Source.DAMAGE)
+            or found.get(Source.DIFFERENCE)
+            or found.get(Source.IDS)
+        )
 
     def worst(self, *, leads: bool) -> Problem | None:
         """Return the most severe problem. Only a leader needs NATS and free space."""

@@ -31,7 +31,8 @@ from liftbridge.broker.partitions.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.direct_paths import DirectPaths
 from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.problems import Problems
-from liftbridge.broker.partitions.role import Reception, Role
+from liftbridge.broker.partitions.reception import Reception
+from liftbridge.broker.partitions.role import Role
 from liftbridge.broker.partitions.traffic import Meter
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.held_messages import HeldMessages
@@ -340,16 +341,27 @@ class ReplicaLog:
         return json.dumps(self.stream.name).encode() if self.settings.nats_acks else b""
 
     def reception(self, sink: PartitionSink, group: str) -> Reception:
-        """Return a subscription to the subject of the partition, which has not begun."""
-        subject = self.stream.partition_subject(self.model.id)
-        return Reception(self.services.ingest.connection, subject, group, sink)
+        """Return the subscriptions to the subjects of the partition, which have not begun."""
+        reception = Reception(self.services.ingest.connection, self.services.spawn, group, sink)
+        self.adjust(reception)
+        return reception
+
+    def adjust(self, reception: Reception) -> None:
+        """Let subscriptions follow the current subjects of the stream."""
+        reception.sink.json_name = self.json_name
+        if self.settings.excluded_subjects:  # it stays, for messages of a removed subject on their way
+            reception.sink.skip_subjects(self.settings.excluded_subjects.encode())
+        reception.set_subjects(self.stream.partition_subjects(self.model.id))
 
     def send_refusals(self, sink: PartitionSink) -> None:
         """Send the negative acks of a sink, unless another stream stores what this partition refuses."""
         refusals = sink.refusals()
         if refusals and not (
             self.model.readonly
-            and self.stream.partition_subject(self.model.id) in self.services.writable_subjects
+            and any(
+                each in self.services.writable_subjects
+                for each in self.stream.partition_subjects(self.model.id)
+            )
         ):
             self.services.acks.enqueue(refusals)
 

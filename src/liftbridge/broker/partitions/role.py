@@ -21,62 +21,11 @@ Tests: tests/broker/test_partition_health.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
-from liftbridge._wire import PartitionSink
+from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.time_slices import BurstLogger
-from liftbridge.nats.connection import NatsConnection
 
 role_changes = BurstLogger(logging.getLogger("liftbridge.partition"))
-
-
-class Reception:
-    """A NATS subscription of a partition in a queue group, and the sink that gets its messages.
-
-    When one replaces another, each message reaches at least one of them. If both are in one queue group,
-    exactly one of them gets each message.
-    """
-
-    __slots__ = ("_connection", "_over", "_sid", "_subject", "group", "sink")
-
-    def __init__(self, connection: NatsConnection, subject: str, group: str, sink: PartitionSink) -> None:
-        self._connection = connection
-        self._subject = subject
-        self._sid: int | None = None
-        self._over = False
-        self.group = group
-        self.sink = sink
-
-    async def begin(self, on_change: Callable[[str], None]) -> None:
-        """Subscribe, unless `end` is called meanwhile. `on_change` is as in `NatsConnection.subscribe`."""
-        sid = await self._connection.subscribe(self._subject, self.sink, self.group, on_change=on_change)
-        if self._over:
-            self._connection.unsubscribe(sid)
-        else:
-            self._sid = sid
-
-    @property
-    def active(self) -> bool:
-        """Whether NATS delivers messages."""
-        return self._sid is not None
-
-    def detach(self) -> int:
-        """Return the id of the active subscription, which continues under another owner."""
-        sid, self._sid = self._sid, None
-        assert sid is not None, f"{self._subject} has no subscription"
-        return sid
-
-    def end(self) -> None:
-        """Unsubscribe at once. Messages on their way get no ack."""
-        self._over = True
-        if self._sid is not None:
-            self._connection.unsubscribe(self.detach())
-
-    async def finish(self) -> None:
-        """Unsubscribe, and wait until the messages that NATS has sent have arrived."""
-        self._over = True
-        if self._sid is not None:
-            await self._connection.finish([self.detach()])
 
 
 class Role:
@@ -111,6 +60,9 @@ class Role:
         """Wait until a role that has ended no longer uses the log."""
         if self._before is not None:
             await self._before.idle()
+
+    async def wait_subscribed(self) -> None:
+        """Wait until NATS knows the current subjects, if the role stores messages."""
 
     @property
     def acks_wait(self) -> bool:

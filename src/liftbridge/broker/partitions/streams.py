@@ -97,6 +97,7 @@ class _LocalStream:
         removing: for each replica that was moved away, an event that is set when its files are handled.
         complete: set when all partitions were created.
         resume_all: a publish to any partition resumes those that are paused, so publishers have to ask.
+        more_subjects: those of the stream when its route was made.
     """
 
     name: bytes
@@ -106,6 +107,7 @@ class _LocalStream:
     complete: trio.Event = field(default_factory=trio.Event)
     deleted: bool = False
     resume_all: bool = False
+    more_subjects: tuple[str, ...] = ()
 
     def has(self, partition: Partition) -> bool:
         """Whether a partition is neither deleted nor replaced by a new object."""
@@ -277,6 +279,7 @@ class Streams:
         partition = self.replica((stream_id, partition_id))
         if partition is not None:
             await partition.ready.wait()
+            await partition.data.role.wait_subscribed()
 
     async def wait_created(self, stream_id: uuid.UUID) -> None:
         """Wait until all local partitions of a stream were created."""
@@ -375,7 +378,9 @@ class Streams:
             route is None
             or route.partitions != len(stream.partitions)
             or route.check_offsets != settings.check_offsets
+            or local.more_subjects != stream.more_subjects
         ):
+            local.more_subjects = stream.more_subjects
             self._paths.stream_changed(stream)
             # Calls with the old route look it up again. The partitions are marked below.
             self.routes.put(
@@ -457,10 +462,10 @@ class Streams:
                 self._adjust_paused(local, new)
             else:
                 goes_on = partition.state is not State.PAUSED
-                before, purged = partition.stream.settings, partition.model.purged
+                before, purged = partition.stream, partition.model.purged
                 leads = self._leads(model) or partition.leads_alone(model)
                 affected = partition.apply_metadata(stream, model, leads)
-                if stream.settings is not before and stream.settings != before:
+                if (stream.settings, stream.more_subjects) != (before.settings, before.more_subjects):
                     self._apply_settings(partition, settings)
                 if model.purged != purged:
                     self._cleaner.hasten(partition)

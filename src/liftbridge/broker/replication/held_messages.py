@@ -57,7 +57,7 @@ class _Held:
     """The held messages of a partition.
 
     Attributes:
-        sid, group: the subscription and its queue group. `sid` is 0 when it has ended.
+        sids, group: the subscriptions and their queue group. `sids` is empty when they have ended.
         messages: the messages that have arrived until then.
         until: when they are dropped.
         taken: set when they were taken or dropped.
@@ -65,7 +65,7 @@ class _Held:
 
     name: str
     sink: PartitionSink
-    sid: int
+    sids: Sequence[int]
     group: str
     until: float
     messages: bytes = b""
@@ -140,11 +140,13 @@ class HeldMessages:
 
     # -- on the old leader
 
-    def hold(self, key: PartitionKey, name: str, sink: PartitionSink, sid: int, group: str) -> None:
+    def hold(
+        self, key: PartitionKey, name: str, sink: PartitionSink, sids: Sequence[int], group: str
+    ) -> None:
         """Hold new messages of a partition until its new leader asks for them."""
         assert key not in self._held, f"{name} leads again without its held messages"
         sink.holding = True
-        self._held[key] = _Held(name, sink, sid, group, trio.current_time() + KEPT_SECONDS)
+        self._held[key] = _Held(name, sink, sids, group, trio.current_time() + KEPT_SECONDS)
         self._news.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
@@ -181,10 +183,10 @@ class HeldMessages:
         """End subscriptions, and wait for messages on their way."""
         with trio.CancelScope(shield=True):
             async with self._finishing:
-                open_ones = [held for held in partitions if held.sid]
-                sids = [held.sid for held in open_ones]
+                open_ones = [held for held in partitions if held.sids]
+                sids = [sid for held in open_ones for sid in held.sids]
                 for held in open_ones:
-                    held.sid = 0
+                    held.sids = ()
                 await self._ingest.finish(sids)
                 for held in open_ones:
                     held.messages += held.sink.take_held()
@@ -197,8 +199,9 @@ class HeldMessages:
             self._acks.enqueue(refusals)
 
     def _expire(self, held: _Held) -> None:
-        if held.sid:
-            self._ingest.unsubscribe(held.sid)
+        if held.sids:
+            for sid in held.sids:
+                self._ingest.unsubscribe(sid)
             held.messages += held.sink.take_held()
             self._send_refusals(held)
         held.taken.set()

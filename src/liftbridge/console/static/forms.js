@@ -30,7 +30,7 @@ export function CreateStream({ session, onClose, onDone }) {
   return html`<${Change} title="New stream" action="create-stream" given=${{ ...given, settings: filled(settings) }}
     session=${session} ready=${given.name !== ""} button="Create" onClose=${onClose} onDone=${onDone}>
     <${Field} label="Name"><${Input} value=${given.name} onValue=${set("name")} autofocus required /></${Field}>
-    <${Field} label="NATS subject" hint="What is published there is recorded. Wildcards * and > are allowed.">
+    <${Field} label="NATS subjects" hint="What is published there is recorded. Wildcards * and > are allowed. Separate several by commas.">
       <${Input} value=${given.subject} onValue=${set("subject")} placeholder=${given.name || "the name"} /></${Field}>
     <div class="fields">
       <${Field} label="Partitions"><${Input} value=${given.partitions} onValue=${set("partitions")} inputmode="numeric" /></${Field}>

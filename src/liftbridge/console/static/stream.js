@@ -135,7 +135,7 @@ function Asked({ what, row, settings, session, onClose, onDone }) {
         text="It records nothing until somebody publishes to it through the API, or subscribes and resumes it. Its messages stay." />`;
     case "resume":
       return html`<${Ask} title=${`Resume ${name}?`} action="resume-stream" button="Resume" ...${common}
-        text="It records its subject again." />`;
+        text="It records its subjects again." />`;
     case "readonly":
     case "writable":
       return html`<${Ask} title=${readonly ? `Make ${name} read-only?` : `Make ${name} writable?`} action="readonly-stream"

@@ -1,0 +1,143 @@
+"""The NATS subscriptions of a partition: one for each of its subjects, all in one queue group.
+
+NATS gives a message to one member of a queue group, also if the members have different subjects. So a message
+that matches two subjects arrives once, and the server compares no subjects. All subscriptions use one
+connection and one sink, so the messages of a publisher keep their order over all subjects.
+
+When one reception replaces another, each message reaches at least one of them. If both are in one queue
+group, exactly one of them gets each message.
+
+Invariants:
+- A change subscribes first and unsubscribes then. So a message that matches before and after it arrives once.
+- What NATS has sent for a removed subject still reaches the sink.
+
+Tests: tests/server/test_server_subjects.py, tests/clustering/test_several_subjects.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+
+import trio
+
+from liftbridge._wire import PartitionSink
+from liftbridge.nats.connection import NatsConnection
+
+OnChange = Callable[[Mapping[str, str]], None]
+
+
+class Reception:
+    """The subscriptions of a partition, and the sink that gets their messages.
+
+    Arguments:
+        spawn: starts a task that ends with the server.
+
+    Attributes:
+        active: whether NATS delivers messages.
+    """
+
+    __slots__ = (
+        "_changed",
+        "_connection",
+        "_leaving",
+        "_on_change",
+        "_over",
+        "_refused",
+        "_sids",
+        "_spawn",
+        "_subjects",
+        "active",
+        "group",
+        "sink",
+    )
+
+    def __init__(
+        self,
+        connection: NatsConnection,
+        spawn: Callable[[Callable[[], Awaitable[None]]], None],
+        group: str,
+        sink: PartitionSink,
+    ) -> None:
+        self._connection = connection
+        self._spawn = spawn
+        self._subjects: Sequence[str] = ()
+        self._sids: dict[str, int] = {}
+        self._leaving: tuple[int, ...] = ()  # of removed subjects, until their messages have arrived
+        self._refused: dict[str, str] = {}
+        self._on_change: OnChange | None = None  # None until `begin`
+        self._changed: trio.Event | None = None  # set when NATS knows the last change
+        self._over = False
+        self.active = False
+        self.group = group
+        self.sink = sink
+
+    def set_subjects(self, subjects: Sequence[str]) -> None:
+        """Receive these subjects from now on, or from `begin` on."""
+        before, self._subjects = self._subjects, subjects
+        if self._on_change is None or self._over or subjects == before:
+            return
+        self._request()
+        removed = self._sids.keys() - set(subjects)
+        sids = tuple(self._sids.pop(subject) for subject in removed)
+        self._leaving += sids
+        self._changed = trio.Event()
+        self._spawn(partial(self._complete_change, sids, self._changed))
+        for subject in removed:
+            self._note_answer(subject, "")
+
+    def _request(self) -> None:
+        for subject in self._subjects:
+            if subject not in self._sids:
+                answered = partial(self._note_answer, subject)
+                self._sids[subject] = self._connection.request(subject, self.sink, self.group, answered)
+
+    async def _complete_change(self, removed: Sequence[int], changed: trio.Event) -> None:
+        await self._connection.finish(removed)
+        self._leaving = tuple(set(self._leaving).difference(removed))
+        await self._connection.wait_answers()
+        changed.set()
+
+    def _note_answer(self, subject: str, refusal: str) -> None:
+        assert self._on_change is not None, "subscriptions are requested after `begin`"
+        if refusal and subject in self._sids:
+            self._refused[subject] = refusal
+        elif self._refused.pop(subject, None) is None:
+            return
+        self._on_change(self._refused)
+
+    async def begin(self, on_change: OnChange) -> None:
+        """Subscribe, unless `end` is called meanwhile. `on_change` gets the subjects that NATS refuses, with
+        the reasons, whenever they change."""
+        if self._over:
+            return
+        self._on_change = on_change
+        self._request()
+        try:
+            await self._connection.wait_answers()
+        except BaseException:
+            self.end()
+            raise
+        self.active = not self._over
+
+    async def wait_changed(self) -> None:
+        """Wait until NATS knows the last change of the subjects."""
+        if self._changed is not None:
+            await self._changed.wait()
+
+    def detach(self) -> Sequence[int]:
+        """Return the ids of the subscriptions, which continue under another owner."""
+        sids = [*self._sids.values(), *self._leaving]
+        self._sids, self._leaving = {}, ()
+        self._over, self.active = True, False
+        return sids
+
+    def end(self) -> None:
+        """Unsubscribe at once. Messages on their way get no ack."""
+        for sid in self.detach():
+            self._connection.unsubscribe(sid)
+
+    async def finish(self) -> None:
+        """Unsubscribe, and wait until the messages that NATS has sent have arrived."""
+        if sids := self.detach():
+            await self._connection.finish(sids)
