@@ -12,14 +12,18 @@ cdef size_t TTL_HEADER_LENGTH = 8
 cdef int64_t LONGEST_TTL = <int64_t> 1 << 61  # 73 years, so that the sum with the current time cannot overflow
 
 
-cdef inline bint is_ttl_header(const uint8_t* name, size_t length) noexcept nogil:
+cdef inline bint is_header(const uint8_t* name, size_t length, const char* lower, size_t lower_length) noexcept nogil:
     cdef size_t i
-    if length != TTL_HEADER_LENGTH:
+    if length != lower_length:
         return False
     for i in range(length):
-        if (name[i] | 32 if 65 <= name[i] <= 90 else name[i]) != <uint8_t> TTL_HEADER[i]:
+        if (name[i] | 32 if 65 <= name[i] <= 90 else name[i]) != <uint8_t> lower[i]:
             return False
     return True
+
+
+cdef inline bint is_ttl_header(const uint8_t* name, size_t length) noexcept nogil:
+    return is_header(name, length, TTL_HEADER, TTL_HEADER_LENGTH)
 
 
 cdef int64_t duration_unit(const uint8_t** p, const uint8_t* end) noexcept nogil:

@@ -1,0 +1,79 @@
+# Turns the messages that a log reader returns into the jobs of a queue. Included by _wire.pyx.
+#
+# A gRPC prefix has five bytes. So has the start of the field `jobs` of a WorkResponse (proto/queue.proto), if its length
+# is padded to four bytes, which protobuf allows. Nothing else of a message changes.
+
+cdef int delay_header(const Field* entry, Field* value) noexcept nogil:
+    """Return 1 for the header Liftbridge-Deliver-At, 2 for Liftbridge-Delay, and otherwise 0."""
+    cdef const uint8_t* p = entry.data
+    cdef const uint8_t* end = p + entry.length
+    cdef Field field
+    cdef int kind = 0
+    value.data, value.length = p, 0
+    while p < end:
+        p = get_field(p, end, &field)
+        if p == NULL:
+            return 0
+        if field.wire == 2 and field.number == 1:
+            if is_header(field.data, field.length, b"liftbridge-deliver-at", 21):
+                kind = 1
+            elif is_header(field.data, field.length, b"liftbridge-delay", 16):
+                kind = 2
+            else:
+                return 0
+        elif field.wire == 2 and field.number == 2:
+            value[0] = field
+    return kind
+
+
+def jobs_in(bytes frames not None):
+    """Convert gRPC messages of the type Message. Raises ValueError if they are malformed.
+
+    Returns the encoded jobs, their offsets, the position of each job and of the end, and for each job with a delay its
+    offset, its timestamp, and the values of Liftbridge-Deliver-At and Liftbridge-Delay or None.
+    """
+    cdef size_t size = len(frames), at = 0, length
+    cdef bytes encoded = PyBytes_FromStringAndSize(NULL, size)
+    cdef uint8_t* data = <uint8_t*> PyBytes_AS_STRING(encoded)
+    cdef const uint8_t* p
+    cdef const uint8_t* end
+    cdef Field field, value
+    cdef int64_t offset, timestamp
+    cdef int kind
+    cdef list offsets = [], positions = [0], delays = []
+    memcpy(data, PyBytes_AS_STRING(frames), size)
+    while at < size:
+        if size - at < GRPC_PREFIX:
+            raise ValueError("a message is cut off")
+        length = message_length(data + at)
+        if length > size - at - GRPC_PREFIX or length >> 28:
+            raise ValueError("a message is cut off or too long")
+        p = data + at + GRPC_PREFIX
+        end = p + length
+        offset = timestamp = 0
+        deliver_at = delay = None
+        while p < end:
+            p = get_field(p, end, &field)
+            if p == NULL:
+                raise ValueError("a message is malformed")
+            if field.wire == 0 and field.number == 1:
+                offset = <int64_t> field.value
+            elif field.wire == 0 and field.number == 4:
+                timestamp = <int64_t> field.value
+            elif field.wire == 2 and field.number == 9:
+                kind = delay_header(&field, &value)
+                if kind == 1:
+                    deliver_at = PyBytes_FromStringAndSize(<const char*> value.data, value.length)
+                elif kind == 2:
+                    delay = PyBytes_FromStringAndSize(<const char*> value.data, value.length)
+        data[at] = 0x0A
+        data[at + 1] = <uint8_t> (length | 0x80)
+        data[at + 2] = <uint8_t> ((length >> 7) | 0x80)
+        data[at + 3] = <uint8_t> ((length >> 14) | 0x80)
+        data[at + 4] = <uint8_t> (length >> 21)
+        at += GRPC_PREFIX + length
+        offsets.append(offset)
+        positions.append(at)
+        if deliver_at is not None or delay is not None:
+            delays.append((offset, timestamp, deliver_at, delay))
+    return encoded, offsets, positions, delays

@@ -1,0 +1,572 @@
+"""The leader's side of a queue in one partition: which worker gets a job, and what becomes of it.
+
+The caller does the I/O. It passes on the requests of workers, reads the range that `wanted` names and gives
+it to `offer`, stores what `begin_write` returns, stores the letters of `dying`, and calls `tick`. After each
+step it sends responses to the calls in `news`.
+
+Jobs leave before anything is stored about them. So a new leader does not know what the workers of the old one
+hold. It delivers nothing until each of them has said so in a new call, or may not start its reserve any more.
+
+Invariants:
+- One worker at a time holds a job. Only the result of that worker counts.
+- A result is confirmed after a write that has it. A job whose `done` is confirmed is never open again.
+- A worker gets jobs only while the stored state says that it is active.
+- A reserve is taken back only when the worker may not start it any more, and counts as no delivery.
+- The letter of a job is stored only after the stored state says that the job is dying.
+
+Tests: tests/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.metadata.validation import shown
+from liftbridge.proto import queue_pb2 as pb
+from liftbridge.queues.jobs import NO_LETTER
+from liftbridge.queues.state import MILLISECOND, Call, QueueState, Time, Worker
+from liftbridge.queues.stored import encode
+
+DEFAULT_LEASE_MS = 10_000
+MAX_WORKERS = 2000
+MAX_REASON_BYTES = 1000
+# No more jobs leave while so many results wait for a write. Workers have to remember them until then.
+MAX_UNCONFIRMED = 20_000
+RECENTLY_DEAD = 256
+# Jobs that come again are read together if their offsets are this close.
+NEAR = 64
+# A longer time between two ticks means that the server was frozen. Its workers were not silent then.
+FROZEN = 1500 * MILLISECOND
+
+_held = attrgetter("held")
+
+
+class Share(NamedTuple):
+    """Jobs for a worker. `deliveries` is as in `WorkResponse`."""
+
+    call: Call
+    offsets: Sequence[int]
+    deliveries: Sequence[int]
+
+
+class Queue:
+    """See the module. Methods raise MetadataError for requests that they refuse.
+
+    Arguments:
+        state: new, or what the last leader has stored.
+        max_open: no further messages are read while so many jobs are open.
+
+    Attributes:
+        end: the offset after the last committed message. The caller keeps it current.
+        news: the calls that need a response, or have ended. The caller clears it.
+        changed: whether there is something to write.
+        urgent: whether somebody waits for that write.
+        begun, written: the numbers of the last write that has begun, and of the last one that is stored.
+    """
+
+    def __init__(self, state: QueueState, max_open: int, end: int, now: Time) -> None:
+        self.state = state
+        self.max_open = max_open
+        self.end = end
+        self.news: dict[Call, None] = {}
+        self.changed = self.urgent = False
+        self.begun = self.written = 0
+        self._jobs, self._counts, self._workers = state.jobs, state.counts, state.workers
+        self._workers_changed = self._dead_changed = False
+        self._inherited = sum(worker.inherited for worker in self._workers.values())
+        self._hungry: dict[Worker, None] = {}  # those that can take jobs; who got some last is last
+        self._unconfirmed: dict[Call, int] = {}  # sequences that the next write confirms
+        self._confirming: dict[Call, int] = {}  # the same for the running write
+        self._results = self._results_writing = 0
+        self._span = 1  # grows while reads find nothing to deliver
+        self._ticked = now.steady
+        self._begin = 0
+
+    # -- workers -----------------------------------------------------------------------------------------
+
+    def open(self, request: pb.Open, now: Time) -> Call:
+        """Begin a call. Pass its first request to `handle` next."""
+        worker = self._worker(request.worker, request.lease_ms, now)
+        self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
+        call = worker.call = Call(worker)
+        self._end_reserve(worker, keep={each.offset for each in request.working})
+        call.lost = self._claim(worker, request.working)
+        settings = self.state.settings
+        for name in vars(settings):
+            setattr(settings, name, getattr(request, name) or getattr(settings, name))
+        self.news[call] = None
+        self.changed = True
+        return call
+
+    def extend(self, request: pb.ExtendRequest, now: Time) -> set[int]:
+        """Extend a lease from outside the call. Returns the jobs that the worker does not hold."""
+        worker = self._worker(request.worker, request.lease_ms, now)
+        if worker.call is None:
+            return self._claim(worker, request.working)
+        # The call may have reported more than this request knows, so it gets no jobs back.
+        working = {each.offset for each in request.working}
+        self._start(worker, working & worker.reserve)
+        return {offset for offset in working - worker.started if not self._is_done(offset)}
+
+    def handle(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
+        """Handle a request of a call that has not ended."""
+        worker = call.worker
+        assert worker.call is call, "the call has ended"
+        worker.heard = worker.asked = now.steady
+        call.received = request.sequence
+        if not worker.active:
+            worker.active, worker.known_from = True, self.begun + 1
+            self._workers_changed = self.changed = self.urgent = True
+        if request.start:
+            self._start(worker, self._own(call, request.start) - worker.started)
+        if request.done:
+            done = self._take(worker, self._own(call, request.done))
+            self._jobs.finish(done)
+            self._counts.done += len(done)
+        if request.retry or request.reject:
+            self._handle_failures(call, request, now)
+        if request.release:
+            self._give_back(worker, {*request.release})
+        if results := len(request.done) + len(request.retry) + len(request.reject):
+            self._results += results
+            self._unconfirmed[call] = request.sequence
+            self.changed = self.urgent = True
+        if request.HasField("credit"):
+            call.credit = request.credit
+        if request.extend or call.lost:
+            self.news[call] = None
+        self._note_room(worker)
+
+    def block(self, call: Call, *, blocked: bool) -> None:
+        """Note whether a worker has stopped reading its responses."""
+        call.blocked = blocked
+        self._note_room(call.worker)
+
+    def disconnect(self, call: Call) -> None:
+        """The call is broken. The worker may not know that yet, so it keeps its jobs for now."""
+        if call.worker.call is call:
+            call.worker.call = None
+            self._note_room(call.worker)
+
+    def leave(self, call: Call, now: Time) -> None:
+        """The worker has said that it ends. The next write confirms all its requests."""
+        worker = call.worker
+        if worker.call is call:
+            self.disconnect(call)
+            self._remove(worker, f"worker {shown(worker.id)} left without a result", now)
+            self._unconfirmed[call] = call.received
+            self.urgent = True
+
+    def tick(self, now: Time) -> None:
+        """End reserves, leases and delays whose time has come. Call this a few times a second while there
+        are workers."""
+        frozen, self._ticked = now.steady - self._ticked, now.steady
+        for worker in list(self._workers.values()):
+            if frozen > FROZEN:
+                worker.heard = min(now.steady, worker.heard + frozen)
+                worker.asked = min(now.steady, worker.asked + frozen)
+            if worker.active and now.steady - worker.asked > worker.reserve_ms * MILLISECOND * 4 // 3:
+                if worker.call is not None and worker.reserve:
+                    worker.call.lost |= worker.reserve
+                    self.news[worker.call] = None
+                self._end_reserve(worker, keep=worker.started)
+                worker.active = False
+                self._workers_changed = self.changed = True
+                self._note_room(worker)
+            if not worker.active and now.steady - worker.heard > worker.lease_ms * MILLISECOND:
+                reason = f"worker {shown(worker.id)} was silent for its lease of {worker.lease_ms / 1000:g} s"
+                self._end_call(worker, reason)
+                self._remove(worker, reason, now)
+        self._jobs.wake(now.wall)
+
+    def _worker(self, name: str, lease_ms: int, now: Time) -> Worker:
+        worker, lease_ms = self._workers.get(name), lease_ms or DEFAULT_LEASE_MS
+        if worker is None:
+            if len(self._workers) >= MAX_WORKERS:
+                text = f"the group has {MAX_WORKERS} workers in this partition; let each take more jobs"
+                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, text)
+            worker = self._workers[name] = Worker(name, lease_ms, now.steady, now.steady)
+            self._workers_changed = self.changed = True
+        elif lease_ms > worker.lease_ms:  # a shorter one would end a reserve too early
+            worker.lease_ms = lease_ms
+            self._workers_changed = self.changed = True
+        worker.heard = now.steady
+        return worker
+
+    def _end_call(self, worker: Worker, reason: str) -> None:
+        if (call := worker.call) is not None:
+            call.ended = reason
+            self.news[call] = None
+            self.disconnect(call)
+
+    def _end_reserve(self, worker: Worker, keep: set[int]) -> None:
+        """Take back all jobs of a worker but some, without counting a delivery."""
+        self._give_back(worker, (worker.reserve | worker.started) - keep)
+        self._inherited -= worker.inherited
+        worker.inherited = False
+
+    def _remove(self, worker: Worker, reason: str, now: Time) -> None:
+        self._end_reserve(worker, keep=worker.started)
+        for offset in sorted(self._take(worker, set(worker.started))):
+            self._fail(offset, reason, None, now)
+        del self._workers[worker.id]
+        self._workers_changed = self.changed = True
+
+    def _note_room(self, worker: Worker) -> None:
+        call = worker.call
+        if (
+            call is not None
+            and call.credit > worker.held
+            and not call.blocked
+            and worker.active
+            and worker.known_from <= self.written
+        ):
+            self._hungry[worker] = None
+        else:
+            self._hungry.pop(worker, None)
+
+    # -- results -----------------------------------------------------------------------------------------
+
+    def _own(self, call: Call, offsets: Iterable[int]) -> set[int]:
+        """Return the jobs that the worker holds. The others are lost, unless they are done already."""
+        own = set(offsets)
+        if foreign := own - call.worker.started - call.worker.reserve:
+            call.lost.update(offset for offset in foreign if not self._is_done(offset))
+            own -= foreign
+        return own
+
+    def _was_read(self, offset: int) -> bool:
+        return offset < self.state.next or offset in self.state.ahead
+
+    def _is_done(self, offset: int) -> bool:
+        """Whether a job is finished, and is certainly no dead letter, which could come back."""
+        letters = self.state.letters
+        may_be_dead = offset < letters.unknown_below or offset in letters.recent
+        return self._was_read(offset) and offset not in self._jobs and not may_be_dead
+
+    def _start(self, worker: Worker, offsets: set[int]) -> None:
+        if offsets:
+            worker.reserve -= offsets
+            worker.started |= offsets
+            self._counts.deliveries += len(offsets)
+            if self._jobs.tracked:
+                self._counts.redeliveries += sum(map(bool, map(self._jobs.failures, offsets - self._jobs.plain)))
+            self.changed = True
+
+    def _take(self, worker: Worker, offsets: set[int]) -> set[int]:
+        """Take jobs with a result from their worker, and return them."""
+        self._start(worker, offsets - worker.started)
+        worker.started -= offsets
+        return offsets
+
+    def _give_back(self, worker: Worker, offsets: set[int]) -> None:
+        started, reserve = offsets & worker.started, offsets & worker.reserve
+        worker.started -= started
+        worker.reserve -= reserve
+        self._jobs.make_ready(started | reserve)
+        self.changed |= bool(started)
+
+    def _handle_failures(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
+        for failure in request.retry:
+            if self._take(call.worker, self._own(call, (failure.offset,))):
+                after_ms = failure.after_ms if failure.HasField("after_ms") else None
+                self._fail(failure.offset, failure.reason or "the job has failed", after_ms, now)
+        for failure in request.reject:
+            if self._take(call.worker, self._own(call, (failure.offset,))):
+                self._jobs.change(failure.offset).failures += 1
+                self._condemn(failure.offset, failure.reason or "the worker has rejected the job")
+
+    def _fail(self, offset: int, reason: str, after_ms: int | None, now: Time) -> None:
+        job, settings = self._jobs.change(offset), self.state.settings
+        job.failures += 1
+        if job.failures >= settings.max_deliver:
+            self._condemn(offset, reason)
+            return
+        if after_ms is None:
+            after_ms = min(settings.retry_delay_ms << min(job.failures - 1, 32), settings.max_retry_delay_ms)
+        if after_ms:
+            self._jobs.delay(offset, now.wall + after_ms * MILLISECOND)
+        else:
+            self._jobs.make_ready((offset,))
+
+    def _condemn(self, offset: int, reason: str) -> None:
+        job = self._jobs.change(offset)
+        job.reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
+        job.since = self.state.letters.until
+        self._jobs.dying[offset] = self.begun + 1
+        self.changed = self.urgent = True
+
+    def _claim(self, worker: Worker, working: Iterable[pb.Started]) -> set[int]:
+        """Give a worker the jobs that it has started before, unless others have them. Returns the rest."""
+        deliveries = {each.offset: each.delivery for each in working}
+        self._start(worker, worker.reserve & deliveries.keys())
+        asked = {offset for offset in deliveries.keys() - worker.started if not self._is_done(offset)}
+        jobs, ahead = self._jobs, self.state.ahead
+        free = asked - jobs.dying.keys()
+        for other in self._workers.values() if free else ():
+            free = free - other.reserve - other.started
+        won = set()
+        for offset in sorted(free):
+            if not self._was_read(offset) and offset < self.end and len(ahead) < self.max_open:
+                ahead.add(offset)
+                jobs.plain.add(offset)
+            if offset in jobs and jobs.failures(offset) <= deliveries[offset]:
+                won.add(offset)
+        jobs.withdraw(won)
+        for offset in won:
+            if jobs.failures(offset) == deliveries[offset] > 0:
+                worker.started.add(offset)  # this delivery was counted, and its failure is taken back
+            if jobs.failures(offset) != (failures := max(0, deliveries[offset] - 1)):
+                jobs.change(offset).failures = failures
+        self._start(worker, won - worker.started)
+        self.changed |= bool(won)
+        return asked - won
+
+    # -- delivering --------------------------------------------------------------------------------------
+
+    @property
+    def is_full(self) -> bool:
+        """Whether messages are not read because too many jobs are open."""
+        return len(self._jobs) >= self.max_open and self.state.next < self.end
+
+    def _room(self) -> int:
+        if self._inherited or self._results + self._results_writing >= MAX_UNCONFIRMED:
+            return 0
+        return sum(worker.call.credit - worker.held for worker in self._hungry if worker.call is not None)
+
+    def wanted(self) -> tuple[int, int] | None:
+        """Return the first offset to read and the offset to stop at. None if no job can leave now."""
+        ready, first = self._jobs.ready, self.state.next
+        if not (ready or first < self.end) or not (room := self._room()):
+            return None
+        if ready:
+            last = ready[0]
+            for offset in ready[1:room]:
+                if offset - last > NEAR:
+                    break
+                last = offset
+            return ready[0], last + 1
+        return None if self.is_full else (first, min(self.end, first + room * self._span))
+
+    def offer(
+        self, first: int, following: int, offsets: list[int], dues: Mapping[int, int | str], now: Time
+    ) -> list[Share]:
+        """Distribute the messages of a read. The queue may have changed since `wanted`.
+
+        Arguments:
+            first, following: the range that was read.
+            offsets: all messages in it, in ascending order.
+            dues: the result of `delays.due_time` for those with such headers.
+        """
+        jobs, room = self._jobs, self._room()
+        begin, stop = bisect_left(jobs.ready, first), bisect_left(jobs.ready, following)
+        if begin < stop:
+            if missing := set(jobs.ready[begin:stop]).difference(offsets):
+                self._note_removed(missing)
+            stop = min(stop - len(missing), begin + room)
+            chosen = jobs.ready[begin:stop]
+            del jobs.ready[begin:stop]
+            return self._share(chosen, again=True)
+        if first != self.state.next or not room:
+            return []
+        chosen = self._read_on(following, offsets, dues, room, now)
+        self._span = 1 if chosen else min(self._span * 4, 4096)
+        return self._share(chosen, again=False)
+
+    def _read_on(
+        self, following: int, offsets: list[int], dues: Mapping[int, int | str], room: int, now: Time
+    ) -> list[int]:
+        """Open the jobs of new messages until `room` of them are due. Returns those."""
+        jobs, state = self._jobs, self.state
+        if dues or state.ahead:
+            chosen: list[int] = []
+            count = 0
+            for offset in offsets:
+                if len(chosen) >= room or len(jobs) + len(chosen) >= self.max_open:
+                    break
+                count += 1
+                due = dues.get(offset, 0)
+                if offset in state.ahead:
+                    state.ahead.remove(offset)
+                elif isinstance(due, str):
+                    self._condemn(offset, due)
+                elif due > now.wall:
+                    jobs.delay(offset, due)
+                else:
+                    chosen.append(offset)
+        else:
+            chosen = offsets[: max(0, min(room, self.max_open - len(jobs)))]
+            count = len(chosen)
+        jobs.plain.update(chosen)
+        self._counts.removed += self._advance(offsets[count] if count < len(offsets) else following, count)
+        return chosen
+
+    def _advance(self, following: int, read: int) -> int:
+        """Move `next` past `read` messages. Returns how many other jobs were in between."""
+        state = self.state
+        skipped = following - state.next - read
+        if skipped:
+            known = {offset for offset in state.ahead if offset < following}
+            state.ahead -= known
+            absent = min(state.absent, skipped - len(known))
+            state.absent -= absent
+            skipped -= len(known) + absent
+        self.changed |= following != state.next
+        state.next = following
+        return skipped
+
+    def _share(self, offsets: list[int], *, again: bool) -> list[Share]:
+        """Divide jobs evenly. Workers that hold few come first, because they can begin sooner."""
+        shares, at = [], 0
+        while at < len(offsets):
+            workers = sorted(self._hungry, key=_held)
+            each = -((at - len(offsets)) // len(workers))
+            for worker in workers:
+                call = worker.call
+                assert call is not None, "a worker without a call takes no jobs"
+                part = offsets[at : at + min(each, call.credit - worker.held)]
+                if not part:
+                    break
+                at += len(part)
+                worker.reserve.update(part)
+                del self._hungry[worker]
+                self._note_room(worker)
+                shares.append(Share(call, part, [self._jobs.failures(o) + 1 for o in part] if again else ()))
+        return shares
+
+    # -- removed messages --------------------------------------------------------------------------------
+
+    def trim(self, begin: int) -> None:
+        """Drop the jobs below the first offset of the log, unless workers have them or letters replace
+        them."""
+        if begin <= self._begin:
+            return
+        self._begin, jobs = begin, self._jobs
+        waiting = (*jobs.ready[: bisect_left(jobs.ready, begin)], *jobs.delayed)
+        self._note_removed({each for each in waiting if each < begin and self.letter_of(each) == NO_LETTER})
+        if self.state.next < begin:
+            self._counts.removed += self._advance(begin, 0)
+
+    def letter_of(self, offset: int) -> int:
+        """Return the offset of the dead letter that is a copy of a job, or NO_LETTER."""
+        job = self._jobs.tracked.get(offset)
+        return NO_LETTER if job is None else job.letter
+
+    def postpone(self, offsets: Iterable[int], due: int) -> None:
+        """Delay ready jobs that cannot be read now, so that they hold up no others."""
+        ready = set(offsets).intersection(self._jobs.ready)
+        self._jobs.withdraw(ready)
+        for offset in ready:
+            self._jobs.delay(offset, due)
+
+    def _note_removed(self, offsets: set[int]) -> None:
+        self._jobs.withdraw(offsets)
+        self._jobs.finish(offsets)
+        self._counts.removed += len(offsets)
+        self.changed |= bool(offsets)
+
+    # -- dead letters ------------------------------------------------------------------------------------
+
+    def dying(self) -> list[int]:
+        """Return the jobs whose letters are to be stored, in ascending order."""
+        return sorted(offset for offset, write in self._jobs.dying.items() if write <= self.written)
+
+    def use_dead_stream(self, stream_id: bytes) -> int:
+        """Name the stream of the letters. Returns how many dead jobs were deleted with an earlier one."""
+        letters, gone = self.state.letters, self._counts.dead
+        if stream_id == letters.stream_id:
+            return 0
+        letters.stream_id, letters.first, letters.until = stream_id, 0, 0
+        self._counts.dead = 0
+        for offset in self._jobs.dying:
+            self._jobs.change(offset).since = 0
+        self.changed = True
+        return gone
+
+    def buried(self, stored: Sequence[int], removed: Sequence[int], until: int) -> None:
+        """The letters of some dying jobs are committed below an offset. Others have no message any more."""
+        letters = self.state.letters
+        for offset in (*stored, *removed):
+            del self._jobs.dying[offset]
+            letters.recent[offset] = None
+        while len(letters.recent) > RECENTLY_DEAD:
+            oldest = next(iter(letters.recent))
+            del letters.recent[oldest]
+            letters.unknown_below = max(letters.unknown_below, oldest + 1)
+        self._jobs.finish({*stored, *removed})
+        letters.until = max(letters.until, until)
+        self._counts.dead += len(stored)
+        self._counts.dead_letters += len(stored)
+        self._counts.removed += len(removed)
+        self._dead_changed = self.changed = True
+
+    def revive(self, found: Mapping[int, int], following: int) -> int:
+        """Open dead jobs again. No letter of a dying job may be stored meanwhile.
+
+        Arguments:
+            found: the offsets of the jobs, each with that of its letter.
+            following: the offset up to which all letters were found.
+
+        Returns how many are open again.
+        """
+        revived = [offset for offset in found if self._was_read(offset) and offset not in self._jobs]
+        for offset in revived:
+            self._jobs.change(offset).letter = found[offset]
+            self.state.letters.recent.pop(offset, None)
+        self._jobs.make_ready(revived)
+        self.state.letters.first = following
+        self._counts.dead = max(0, self._counts.dead - len(revived))
+        self._dead_changed = self.changed = True
+        return len(revived)
+
+    def forget_dead(self) -> int:
+        """Let the dead jobs stay dead for ever. Returns their number."""
+        count, self._counts.dead = self._counts.dead, 0
+        self.state.letters.first = self.state.letters.until
+        self.changed = True
+        return count
+
+    def purge(self) -> int:
+        """Drop all jobs but the dying ones. Returns their number."""
+        jobs = self._jobs
+        for worker in self._workers.values():
+            if worker.call is not None and worker.held:
+                worker.call.lost |= worker.reserve | worker.started
+                self.news[worker.call] = None
+            worker.reserve, worker.started = set(), set()
+            self._note_room(worker)
+        dropped = (jobs.plain | jobs.tracked.keys()) - jobs.dying.keys()
+        jobs.withdraw(dropped)
+        jobs.finish(dropped)
+        count = len(dropped) + self._advance(max(self.end, self.state.next), 0)
+        self._counts.purged += count
+        self.changed = True
+        return count
+
+    # -- storing -----------------------------------------------------------------------------------------
+
+    def begin_write(self) -> dict[str, bytes]:
+        """Return the parts that have changed. The number of the write is `begun`. One runs at a time."""
+        assert self.begun == self.written, "a write is running"
+        parts = encode(self.state, workers=self._workers_changed, dead=self._dead_changed)
+        self._jobs.changed_pages.clear()
+        self._workers_changed = self._dead_changed = self.changed = self.urgent = False
+        self._confirming, self._unconfirmed = self._unconfirmed, {}
+        self._results_writing, self._results = self._results, 0
+        self.begun += 1
+        return parts
+
+    def end_write(self) -> None:
+        """The running write is committed."""
+        self.written, self._results_writing = self.begun, 0
+        for call, sequence in self._confirming.items():
+            call.confirmed = sequence
+            self.news[call] = None
+        self._confirming = {}
+        for worker in self._workers.values():
+            if worker.known_from == self.written:
+                self._note_room(worker)

@@ -1,0 +1,137 @@
+"""Encodes the state of a queue as parts (proto/queue_state.proto), and decodes it.
+
+The head is in every write. It has ranges of offsets, so its size follows the gaps between the open jobs and
+not their number. Reserves are not stored: a new leader waits until they are void.
+
+Tests: tests/queues/test_queue_core.py.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import fields
+
+from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.queues.jobs import OpenJobs
+from liftbridge.queues.state import Counts, Letters, QueueState, Settings, Time, Worker
+
+HEAD, WORKERS, DEAD, PAGE = "head", "workers", "dead", "page"
+
+
+def ranges_of(offsets: Iterable[int]) -> list[int]:
+    """Return offsets as pairs: the distance from the end of the previous range, and the length."""
+    rising = sorted(offsets)
+    pairs: list[int] = []
+    index = end = 0
+    count = len(rising)
+    while index < count:
+        first, stop = rising[index], index + 1
+        if stop < count and rising[stop] == first + 1:
+            # Within a range, an offset and its index have the same difference.
+            stop = bisect_right(range(count), first - index, stop, key=lambda at: rising[at] - at)
+        pairs += (first - end, stop - index)
+        index, end = stop, first + stop - index
+    return pairs
+
+
+def offsets_of(pairs: Sequence[int]) -> set[int]:
+    """Reverse `ranges_of`."""
+    offsets: set[int] = set()
+    end = 0
+    for distance, length in zip(pairs[::2], pairs[1::2], strict=True):
+        end += distance + length
+        offsets.update(range(end - length, end))
+    return offsets
+
+
+def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
+    """Return the head, the changed pages, and the other parts that are asked for. An empty part is gone."""
+    jobs, letters = state.jobs, state.letters
+    head = pb.Head(
+        next=state.next,
+        absent=state.absent,
+        plain=ranges_of(jobs.plain),
+        ahead=ranges_of(state.ahead),
+        dead_stream_id=letters.stream_id,
+        dead_from=letters.first,
+        dead_until=letters.until,
+        **vars(state.settings),
+        **vars(state.counts),
+    )
+    for index, worker in enumerate(state.workers.values()):
+        if worker.started:
+            head.started.add(worker=index, offsets=ranges_of(worker.started))
+    parts = {HEAD: head.SerializeToString()}
+    if workers:
+        parts[WORKERS] = pb.Workers(
+            ids=state.workers,
+            lease_ms=[worker.lease_ms for worker in state.workers.values()],
+            active=[worker.active for worker in state.workers.values()],
+        ).SerializeToString()
+    if dead:
+        recent = pb.RecentlyDead(offsets=letters.recent, unknown_below=letters.unknown_below)
+        parts[DEAD] = recent.SerializeToString()
+    for number in jobs.changed_pages:
+        parts[f"{PAGE}{number}"] = _page(jobs, list(jobs.pages.get(number, ())))
+    return parts
+
+
+def _page(jobs: OpenJobs, offsets: list[int]) -> bytes:
+    tracked = [jobs.tracked[offset] for offset in offsets]
+    page = pb.Page(
+        offsets=offsets,
+        failures=[job.failures for job in tracked],
+        due=[job.due for job in tracked],
+        letters=[job.letter for job in tracked],
+    )
+    for offset in jobs.dying.keys() & offsets:
+        page.dying.add(offset=offset, reason=jobs.tracked[offset].reason, since=jobs.tracked[offset].since)
+    return page.SerializeToString()
+
+
+def decode(parts: Mapping[str, bytes], now: Time) -> QueueState:
+    """Return the state in stored parts. The leases of its workers begin `now`. Raises DecodeError."""
+    head = pb.Head.FromString(parts[HEAD])
+    recent = pb.RecentlyDead.FromString(parts.get(DEAD, b""))
+    state = QueueState(
+        next=head.next,
+        absent=head.absent,
+        ahead=offsets_of(head.ahead),
+        settings=Settings(*(getattr(head, each.name) for each in fields(Settings))),
+        counts=Counts(*(getattr(head, each.name) for each in fields(Counts))),
+        letters=Letters(
+            head.dead_stream_id,
+            head.dead_from,
+            head.dead_until,
+            dict.fromkeys(recent.offsets),
+            recent.unknown_below,
+        ),
+    )
+    stored = pb.Workers.FromString(parts.get(WORKERS, b""))
+    for name, lease_ms, active in zip(stored.ids, stored.lease_ms, stored.active, strict=True):
+        state.workers[name] = Worker(name, lease_ms, now.steady, now.steady, active=active, inherited=active)
+    started: set[int] = set()
+    for held in head.started:
+        offsets = state.workers[stored.ids[held.worker]].started = offsets_of(held.offsets)
+        started |= offsets
+    jobs = state.jobs
+    jobs.plain = offsets_of(head.plain)
+    for name, part in parts.items():
+        if name.startswith(PAGE):
+            _add_page(jobs, pb.Page.FromString(part), started, now)
+    jobs.make_ready((jobs.plain | jobs.tracked.keys()) - started - jobs.delayed - jobs.dying.keys())
+    jobs.changed_pages.clear()
+    return state
+
+
+def _add_page(jobs: OpenJobs, page: pb.Page, started: set[int], now: Time) -> None:
+    for dying in page.dying:
+        job = jobs.change(dying.offset)
+        job.reason, job.since = dying.reason, dying.since
+        jobs.dying[dying.offset] = 0
+    for offset, failures, due, letter in zip(page.offsets, page.failures, page.due, page.letters, strict=True):
+        job = jobs.change(offset)
+        job.failures, job.letter = failures, letter
+        if due > now.wall and offset not in started and offset not in jobs.dying:
+            jobs.delay(offset, due)
