@@ -26,6 +26,7 @@ from liftbridge.proto import api_pb2 as api
 from liftbridge.proto import cluster_pb2 as cluster
 from liftbridge.proto import health_pb2 as health
 from liftbridge.proto import internal_pb2 as internal
+from liftbridge.proto import queue_pb2 as queue
 
 OK = grpc.StatusCode.OK
 DENIED = grpc.StatusCode.PERMISSION_DENIED
@@ -33,6 +34,7 @@ STRANGER = grpc.StatusCode.UNAUTHENTICATED
 IMPOSSIBLE = grpc.StatusCode.FAILED_PRECONDITION
 NO_CONNECTION = grpc.StatusCode.UNAVAILABLE
 
+QUEUE = {"stream": "s", "group": "g"}
 CONSUMER = {"groupId": "g", "consumerId": "c"}
 
 
@@ -46,6 +48,7 @@ class Row:
             it, and the log tells nothing.
         reads: whether the client that may only read may call it.
         changes: whether it changes what `state` returns.
+        then: a second action that it needs on the resource.
     """
 
     request: Message
@@ -54,6 +57,7 @@ class Row:
     reads: bool = False
     changes: bool = False
     status: grpc.StatusCode = OK
+    then: str = ""
 
 
 def operators(request: Message, action: str, **more: Any) -> Row:
@@ -161,6 +165,24 @@ ROWS = {
     "/liftbridge.cluster.Cluster/DrainBroker": operators(
         cluster.DrainBrokerRequest(broker="one"), "DrainBroker", status=IMPOSSIBLE
     ),
+    # The client that may read gets as far as the second right.
+    "/liftbridge.queue.Queue/Work": Row(
+        queue.WorkRequest(sequence=1, open=queue.Open(**QUEUE, worker="w")),
+        "Subscribe",
+        changes=True,
+        then="SetCursor",
+    ),
+    "/liftbridge.queue.Queue/Extend": Row(
+        queue.ExtendRequest(**QUEUE, worker="w"), "Subscribe", then="SetCursor"
+    ),
+    "/liftbridge.queue.Queue/ListQueues": operators(queue.ListQueuesRequest(), "DescribeQueues", reads=True),
+    "/liftbridge.queue.Queue/DescribeQueues": operators(
+        queue.DescribeQueuesRequest(), "DescribeQueues", reads=True
+    ),
+    "/liftbridge.queue.Queue/RetryDeadJobs": Row(queue.RetryDeadJobsRequest(**QUEUE), "RetryDeadJobs"),
+    "/liftbridge.queue.Queue/PurgeQueue": Row(
+        queue.PurgeQueueRequest(**QUEUE, what="QUEUE"), "PurgeQueue", changes=True
+    ),
     "/grpc.health.v1.Health/Check": Row(health.HealthCheckRequest()),
     "/grpc.health.v1.Health/Watch": Row(health.HealthCheckRequest()),
     # Everybody may ask for the id of the cluster. For links, the certificate has to be that of a server.
@@ -212,7 +234,9 @@ class Client:
         row = ROWS[path]
         if self.refused is NO_CONNECTION or (self.refused is not None and row.action):
             return self.refused
-        if row.action and f"p, {{}}, {row.resource}, {row.action}" not in self.rules:
+        if any(
+            each and f"p, {{}}, {row.resource}, {each}" not in self.rules for each in (row.action, row.then)
+        ):
             return DENIED
         return row.status
 
@@ -226,6 +250,8 @@ class Client:
         try:
             if not method.server_streaming:
                 channel.unary_unary(path)(data, timeout=TIMEOUT, metadata=self.metadata)
+            elif method.name == "Work":
+                list(channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata))
             elif method.client_streaming:
                 (answer,) = channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata)
                 if (
@@ -305,7 +331,13 @@ def state(admin: Any) -> tuple[object, ...]:
     described = admin.channel.unary_unary("/liftbridge.cluster.Cluster/DescribeStreams")(request)
     (stream,) = cluster.DescribeStreamsResponse.FromString(described).streams
     return (
-        sorted(stream.SerializeToString(deterministic=True) for stream in metadata.streamMetadata),
+        # Queues write to the cursors in the background.
+        sorted(
+            each.SerializeToString(deterministic=True)
+            for each in metadata.streamMetadata
+            if each.name != "__cursors"
+        ),
+        admin.channel.unary_unary("/liftbridge.queue.Queue/ListQueues")(b"", timeout=TIMEOUT),
         [each.SerializeToString() for each in metadata.groupMetadata],
         partition_metadata(admin, "s").newestOffset,
         cursor.offset,
@@ -319,7 +351,8 @@ def audited(server: Server, client: Client, path: str, status: grpc.StatusCode) 
     row = ROWS[path]
     what = "denied" if status in (DENIED, STRANGER) else "allowed"
     resource = row.resource if client.name or path != "/proto.API/PublishAsync" else "*"
-    line = f"{what}: client {client.name!r}, action {row.action}, resource {resource!r}, peer ipv4:127.0.0.1:"
+    action = row.then if row.then and client.rules else row.action
+    line = f"{what}: client {client.name!r}, action {action}, resource {resource!r}, peer ipv4:127.0.0.1:"
     while True:
         before = len(server.log)
         found = client.call(path)

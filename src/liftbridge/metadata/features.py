@@ -41,6 +41,8 @@ PAUSED_REPLICATION_LEVEL = 4
 NUMBERS_LEVEL = 4
 # From this level on, leaders drop the copies of messages that a leader has stored directly.
 MARKS_LEVEL = 4
+# From this level on, servers keep the state of queues and store their dead letters.
+QUEUES_LEVEL = 4
 
 # Every version supports the operations that are not listed.
 _LEVELS: dict[type[object], int] = {

@@ -1,7 +1,7 @@
 # Turns the messages that a log reader returns into the jobs of a queue. Included by _wire.pyx.
 #
-# A gRPC prefix has five bytes. So has the start of the field `jobs` of a WorkResponse (proto/queue.proto), if its length
-# is padded to four bytes, which protobuf allows. Nothing else of a message changes.
+# A gRPC prefix has five bytes. So has the start of the field `jobs` of a WorkResponse (proto/queue.proto), if its
+# length is padded to four bytes, which protobuf allows. Nothing else of a message changes.
 
 cdef int delay_header(const Field* entry, Field* value) noexcept nogil:
     """Return 1 for the header Liftbridge-Deliver-At, 2 for Liftbridge-Delay, and otherwise 0."""

@@ -237,6 +237,16 @@ class PartitionRequest(_message.Message):
     name: Name
     def __init__(self, kind: _Optional[_Union[PartitionRequest.Kind, str]] = ..., name: _Optional[_Union[Name, _Mapping]] = ...) -> None: ...
 
+class Changed(_message.Message):
+    __slots__ = ("jobs", "remaining", "missing")
+    JOBS_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    jobs: int
+    remaining: int
+    missing: int
+    def __init__(self, jobs: _Optional[int] = ..., remaining: _Optional[int] = ..., missing: _Optional[int] = ...) -> None: ...
+
 class Envelope(_message.Message):
     __slots__ = ("code", "text", "answer")
     CODE_FIELD_NUMBER: _ClassVar[int]

@@ -211,8 +211,11 @@ class Queue:
 
     def _remove(self, worker: Worker, reason: str, now: Time) -> None:
         self._end_reserve(worker, keep=worker.started)
-        for offset in sorted(self._take(worker, set(worker.started))):
-            self._fail(offset, reason, None, now)
+        started = sorted(self._take(worker, set(worker.started)))
+        for index, offset in enumerate(started):
+            # One of them may have killed the worker. If they came back together, all would become dead.
+            after_ms = self._delay_ms(self._jobs.failures(offset) + 1)
+            self._fail(offset, reason, after_ms + after_ms * index // len(started), now)
         del self._workers[worker.id]
         self._workers_changed = self.changed = True
 
@@ -254,7 +257,9 @@ class Queue:
             worker.started |= offsets
             self._counts.deliveries += len(offsets)
             if self._jobs.tracked:
-                self._counts.redeliveries += sum(map(bool, map(self._jobs.failures, offsets - self._jobs.plain)))
+                self._counts.redeliveries += sum(
+                    map(bool, map(self._jobs.failures, offsets - self._jobs.plain))
+                )
             self.changed = True
 
     def _take(self, worker: Worker, offsets: set[int]) -> set[int]:
@@ -281,17 +286,21 @@ class Queue:
                 self._condemn(failure.offset, failure.reason or "the worker has rejected the job")
 
     def _fail(self, offset: int, reason: str, after_ms: int | None, now: Time) -> None:
-        job, settings = self._jobs.change(offset), self.state.settings
+        job = self._jobs.change(offset)
         job.failures += 1
-        if job.failures >= settings.max_deliver:
+        if job.failures >= self.state.settings.max_deliver:
             self._condemn(offset, reason)
             return
         if after_ms is None:
-            after_ms = min(settings.retry_delay_ms << min(job.failures - 1, 32), settings.max_retry_delay_ms)
+            after_ms = self._delay_ms(job.failures)
         if after_ms:
             self._jobs.delay(offset, now.wall + after_ms * MILLISECOND)
         else:
             self._jobs.make_ready((offset,))
+
+    def _delay_ms(self, failures: int) -> int:
+        settings = self.state.settings
+        return min(settings.retry_delay_ms << min(failures - 1, 32), settings.max_retry_delay_ms)
 
     def _condemn(self, offset: int, reason: str) -> None:
         job = self._jobs.change(offset)
@@ -384,11 +393,11 @@ class Queue:
         jobs, state = self._jobs, self.state
         if dues or state.ahead:
             chosen: list[int] = []
-            count = 0
-            for offset in offsets:
+            count = len(offsets)
+            for index, offset in enumerate(offsets):
                 if len(chosen) >= room or len(jobs) + len(chosen) >= self.max_open:
+                    count = index
                     break
-                count += 1
                 due = dues.get(offset, 0)
                 if offset in state.ahead:
                     state.ahead.remove(offset)

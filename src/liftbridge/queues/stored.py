@@ -130,7 +130,9 @@ def _add_page(jobs: OpenJobs, page: pb.Page, started: set[int], now: Time) -> No
         job = jobs.change(dying.offset)
         job.reason, job.since = dying.reason, dying.since
         jobs.dying[dying.offset] = 0
-    for offset, failures, due, letter in zip(page.offsets, page.failures, page.due, page.letters, strict=True):
+    for offset, failures, due, letter in zip(
+        page.offsets, page.failures, page.due, page.letters, strict=True
+    ):
         job = jobs.change(offset)
         job.failures, job.letter = failures, letter
         if due > now.wall and offset not in started and offset not in jobs.dying:

@@ -26,7 +26,8 @@ _PREFIX = "__queue"
 
 Record = tuple[bytes, bytes]
 """The key and the value of a message. An empty value removes the key."""
-Request, Answer = pb.StoreRequest, pb.StoreAnswer
+Request = pb.StoreRequest
+Answer = pb.StoreAnswer
 
 
 class QueueTable:
@@ -73,7 +74,11 @@ class QueueTable:
         if request.kind != Request.READ and fence.epoch > asked.epoch:
             return Answer(outcome=Answer.FENCED), []
         if fence.stream_id != asked.stream_id:
-            return self._create(asked) if request.kind == Request.CREATE else (Answer(outcome=Answer.MISSING), [])
+            return (
+                self._create(asked)
+                if request.kind == Request.CREATE
+                else (Answer(outcome=Answer.MISSING), [])
+            )
         if request.kind in (Request.WRITE, Request.DELETE):
             return self._write(request, fence)
         answer = Answer(parts=parts, added=asked.name.partition >= fence.partitions)

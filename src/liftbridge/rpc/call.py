@@ -225,6 +225,7 @@ class Method:
         argument: Any
         request.send = partial(_send, stream)
         request.begin_response = stream.begin_response
+        request.abort = stream.abort
         request.outlet = request.inlet = stream
         if self._streamed_request:
             argument = self._batches(stream) if self._raw else self._messages(stream)

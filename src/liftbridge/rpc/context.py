@@ -9,6 +9,8 @@ from purerpc.grpclib.events import RequestReceived
 
 from liftbridge._wire import CallStream
 
+from .errors import Status
+
 Metadata = tuple[tuple[str, "str | bytes"], ...]
 
 
@@ -69,12 +71,15 @@ class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     `trailing` is metadata for the status OK of a single response: lower-case names, values of printable
     ASCII.
 
+    `abort` cancels the handler, and ends the call with a status.
+
     `rest_not_run` says that nothing was done for the requests without a response. If the call fails, the
     client learns that it can send them again.
     """
 
     send: Callable[[Any], Awaitable[None]]
     begin_response: Callable[[Metadata], None]
+    abort: Callable[[Status], None]
     outlet: CallStream
     inlet: CallStream
     trailing: Metadata = ()

@@ -14,10 +14,11 @@ from secured import MODEL
 import liftbridge.client
 from liftbridge.broker.authz import Audit, Authorizer, identity_of
 from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER, CLUSTER_RPCS, RECORD_SUBJECT, RPCS
-from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.proto import api_pb2, cluster_pb2, queue_pb2
 from liftbridge.rpc import CallContext, RpcFailedError, StatusCode
 
 SERVICE = api_pb2.DESCRIPTOR.services_by_name["API"]
+QUEUES = queue_pb2.DESCRIPTOR.services_by_name["Queue"]
 DOCUMENT = Path(__file__).parents[3] / "docs" / "security.md"
 
 
@@ -57,7 +58,7 @@ def type_of(message, path: str) -> int:
 
 
 def test_every_method_has_an_entry():
-    services = (SERVICE, cluster_pb2.DESCRIPTOR.services_by_name["Cluster"])
+    services = (SERVICE, cluster_pb2.DESCRIPTOR.services_by_name["Cluster"], QUEUES)
     assert set(RPCS) == {f"/{each.full_name}/{method.name}" for each in services for method in each.methods}
 
 
@@ -70,7 +71,7 @@ def test_python_client_calls_every_rpc_and_repeats_only_repeatable_ones():
     )
     once = set(re.findall(r"connection\.(?:call|unary)" + name, source))
     rpcs = {path.rpartition("/")[2]: rpc for path, rpc in RPCS.items()}
-    assert repeated | once == set(rpcs)
+    assert set(rpcs) - set(QUEUES.methods_by_name) <= repeated | once <= set(rpcs)
     assert repeated <= {name for name, rpc in rpcs.items() if rpc.repeatable}
 
 

@@ -18,6 +18,7 @@ from liftbridge.broker.api.group_lag import GroupLags
 from liftbridge.broker.api.group_starts import GroupStarts
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
 from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsets
+from liftbridge.broker.api.queue_servicer import QueueServicer
 from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, ServerHealth
 from liftbridge.broker.api.stream_admin import PLAN_PURGE, StreamAdmin
@@ -35,6 +36,7 @@ from liftbridge.broker.internal_streams.publisher import InternalPublisher
 from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroups
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Part, Parts, ServerStartError
+from liftbridge.broker.queues.queues import Queues
 from liftbridge.exposition import Families
 from liftbridge.nats.connection import NatsPermissionError
 
@@ -48,6 +50,7 @@ class Api(Part):
 
     _clients: ApiServicer
     _group_lags: GroupLags | None = None
+    _queues: Queues | None = None
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
@@ -132,13 +135,17 @@ class Api(Part):
         )
         if authorizer is not None:
             authorizer.changed = streams.routes.touch
+        self._queues = Queues(self._parts, self.tasks)
+        workers = QueueServicer(self._queues, authorizer)
         self._connections.rpc.add(
-            [self._clients, operators], guard=None if authorizer is None else authorizer.admit
+            [self._clients, operators, workers], guard=None if authorizer is None else authorizer.admit
         )
 
     async def stop(self) -> None:
         health = self._connections.health
         health.set_serving(False)
+        if self._queues is not None:
+            await self._queues.stop()
         await self._metadata.cluster.transfer_leadership(
             self._partitions.transfer.transfer_all, self._partitions.readiness.wait
         )
@@ -149,6 +156,8 @@ class Api(Part):
         await self._connections.rpc.shutdown(GRACE_SECONDS)
 
     def add_metrics(self, found: Families) -> None:
+        if self._queues is not None:
+            self._queues.add_metrics(found)
         if self._group_lags is None:
             return
         lags = self._group_lags.current

@@ -242,6 +242,8 @@ class Authorizer:
         peer = context.peer
         if rpc is None:
             self._deny(self._identify(context, method, ""), method, "", peer)
+        if rpc.first_message and message is None:
+            return None
         if rpc.per_message:
             action = rpc.checks[0].action
             client = self._identify(context, action, "*")
@@ -257,11 +259,22 @@ class Authorizer:
                 self.audit.unchecked(client, check.action, resource, peer)
             else:
                 self.audit.allowed(client, check.action, resource, peer)
-        if method != "Subscribe":
+        if method != "Subscribe" and not rpc.first_message:
             return None
         running = _Running(client, needs, context, end)
         self._running.add(running)
         return lambda: self._running.discard(running)
+
+    async def admit_first(
+        self, context: CallContext, message: Message, end: End
+    ) -> Callable[[], None] | None:
+        """Allow or deny a call by the first of its requests. As `admit`, but this can wait."""
+        while True:
+            try:
+                return self.admit(context, message, end)
+            except Undecided as undecided:
+                wait = undecided.wait
+            await wait()
 
     async def check(self, context: CallContext, action: str, resource: str) -> None:
         """Allow or deny a request that is no gRPC call. Raises RpcFailedError, as `admit` does."""

@@ -25,6 +25,7 @@ from liftbridge.metadata.validation import MAX_SUBJECTS
 
 API = "/proto.API/"
 CLUSTER = "/liftbridge.cluster.Cluster/"
+QUEUE = "/liftbridge.queue.Queue/"
 
 
 # Made once for each field, as every call needs it.
@@ -74,11 +75,13 @@ class Rpc:
         checks: all have to succeed.
         per_message: whether each message of the call is checked, instead of the call.
         repeatable: whether clients may send a call again when its answer was lost.
+        first_message: whether the first of a stream of requests decides. The handler calls `admit_first`.
     """
 
     checks: tuple[Check, ...]
     per_message: bool = False
     repeatable: bool = True
+    first_message: bool = False
 
     def needs(self, message: Any) -> Sequence[tuple[Check, str]]:
         """Return the checks that a request needs, each with its resource."""
@@ -161,9 +164,26 @@ CLUSTER_RPCS["EditStream"] = Rpc(
     )
 )
 
+
+def _worker(prefix: str = "") -> tuple[Check, ...]:
+    """A worker needs what a member of a consumer group needs."""
+    stream = f"{prefix}stream"
+    group = _group("JoinConsumerGroup", f"{prefix}group")
+    return Check("Subscribe", field=stream), Check("SetCursor", field=stream), group
+
+
+QUEUE_RPCS = {
+    "Work": Rpc(_worker("open."), first_message=True),
+    "Extend": Rpc(_worker()),
+    "ListQueues": Rpc((Check("DescribeQueues", resource="*"),)),
+    "DescribeQueues": Rpc((Check("DescribeQueues", resource="*"),)),
+    "RetryDeadJobs": Rpc((Check("RetryDeadJobs", field="stream"),)),
+    "PurgeQueue": Rpc((Check("PurgeQueue", field="stream"),)),
+}
+
 RPCS = {
     service + method: rpc
-    for service, rpcs in ((API, API_RPCS), (CLUSTER, CLUSTER_RPCS))
+    for service, rpcs in ((API, API_RPCS), (CLUSTER, CLUSTER_RPCS), (QUEUE, QUEUE_RPCS))
     for method, rpc in rpcs.items()
 }
 

@@ -213,6 +213,13 @@ class GroupsConfig:
 
 
 @dataclass(frozen=True)
+class QueuesConfig:
+    """`queues.*`: the limit of the state of a work queue in one partition."""
+
+    max_open_jobs: int = _option(values.integer(1, 1_000_000), 100_000)
+
+
+@dataclass(frozen=True)
 class TelemetryConfig:
     """`telemetry.*`: accepted so that existing files load. This server never sends telemetry."""
 
@@ -277,6 +284,7 @@ class Config:
     activity: ActivityConfig = field(default_factory=ActivityConfig)
     cursors: CursorsConfig = field(default_factory=CursorsConfig)
     groups: GroupsConfig = field(default_factory=GroupsConfig)
+    queues: QueuesConfig = field(default_factory=QueuesConfig)
     telemetry: TelemetryConfig = field(default_factory=TelemetryConfig)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     http: HttpConfig = field(default_factory=HttpConfig)

@@ -415,6 +415,15 @@ class Leading(Role):
         else:
             self._ingest.pause_reads(self)
 
+    def append_own(self, builder: BatchBuilder) -> bool:
+        """Append records of the server itself, after the messages that have arrived. Returns False if this
+        leader stores nothing now. Raises OSError and LogError."""
+        self._append()
+        if self.ended or self._sink.holding:
+            return False
+        self.restore(builder, self._log.next_offset)
+        return True
+
     # -- restoring a backup ------------------------------------------------------------------------------
 
     async def begin_at(self, offset: int) -> None:

@@ -279,7 +279,7 @@ async def _forward(
             else:
                 offset = await tail.follow(offset)
             continue
-        first, read = offset, partial(_read, partition, offset, limit, scan, reverse=False)
+        first, read = offset, partial(read_batch, partition, offset, limit, scan, reverse=False)
         if scan is None and _shareable(partition, offset):
             data, following = await shared.read(partition.data.log_version, offset, limit, read)
         else:
@@ -408,7 +408,7 @@ async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames
     while offset >= (floor := max(floor, partition.data.start_offset)):
         _check_running(partition, wanted)
         last = wanted.sent.noted = offset
-        data, offset = await _read(partition, offset, floor, scan, reverse=True)
+        data, offset = await read_batch(partition, offset, floor, scan, reverse=True)
         if scan is not None and scan.newest_only and data:
             if not scan.only.deleted:
                 partition.data.sent.add(1, len(data), time.monotonic())
@@ -425,7 +425,9 @@ async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames
             yield Frames(data)
 
 
-async def _read(partition: Partition, offset: int, bound: int, scan: Scan | None, *, reverse: bool) -> Read:
+async def read_batch(
+    partition: Partition, offset: int, bound: int, scan: Scan | None, *, reverse: bool
+) -> Read:
     """Read one batch, in a worker thread if it is not in memory. Wait for the repair of damage."""
     while True:
         try:

@@ -1,0 +1,205 @@
+"""The servicer of `liftbridge.queue.Queue`: checks requests, and passes them to `broker/queues`.
+
+The requests of a `Work` call are handled in the turn that has read them, while the task of the call sleeps.
+
+Tests: tests/server/test_server_queues.py.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import AsyncIterator
+from functools import partial
+
+import trio
+from google.protobuf.message import DecodeError
+
+from liftbridge.broker.authz import Authorizer
+from liftbridge.broker.queues.admin import QueueAdmin
+from liftbridge.broker.queues.calls import Sender
+from liftbridge.broker.queues.queues import Queues
+from liftbridge.broker.queues.running import RunningQueue, now
+from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE
+from liftbridge.metadata.validation import shown
+from liftbridge.proto import queue_grpc
+from liftbridge.proto import queue_pb2 as pb
+from liftbridge.rpc import Frames, Request, RpcFailedError, StatusCode, raw_requests, rpc_error
+
+MAX_GROUP_BYTES = 255
+MAX_WORKER_BYTES = 128
+MAX_CREDIT = 10_000
+# Of each list in a request, and of the lost jobs that a worker has not read.
+MAX_OFFSETS = 50_000
+MIN_LEASE_MS, MAX_LEASE_MS = 1000, 3_600_000
+MAX_DELIVER = 1_000_000
+MAX_AFTER_MS = 10 * 366 * 86_400_000
+FIRST_REQUEST_SECONDS = 60.0
+
+_invalid = partial(rpc_error, StatusCode.INVALID_ARGUMENT)
+
+
+class QueueServicer(queue_grpc.QueueServicer):
+    """The service `liftbridge.queue.Queue`."""
+
+    def __init__(self, queues: Queues, authorizer: Authorizer | None) -> None:
+        self._queues = queues
+        self._admin = QueueAdmin(queues)
+        self._authorizer = authorizer
+
+    @raw_requests
+    async def Work(self, input_messages: AsyncIterator[Frames], request: Request) -> None:
+        requests: list[pb.WorkRequest] = []
+        with trio.move_on_after(FIRST_REQUEST_SECONDS):
+            if (frames := await anext(input_messages, None)) is not None:
+                requests = _decode(frames.data)
+        if not requests or not requests[0].HasField("open"):
+            raise _invalid("the first request of Work needs `open`")
+        over = None
+        if self._authorizer is not None:
+            over = await self._authorizer.admit_first(request.context, requests[0], request.abort)
+        try:
+            await self._work(requests, input_messages, request)
+        finally:
+            if over is not None:
+                over()
+
+    async def _work(
+        self, first: list[pb.WorkRequest], later: AsyncIterator[Frames], request: Request
+    ) -> None:
+        asked = first[0].open
+        _check_worker(asked)
+        if asked.max_deliver > MAX_DELIVER:
+            raise _invalid(f"max_deliver is {asked.max_deliver}; at most {MAX_DELIVER} is allowed")
+        key = asked.stream, asked.partition, asked.group
+        queue = await self._queues.get(key, create=True, new_only=asked.new_only)
+        assert queue is not None, "it was created"
+        queue.check()
+        call = queue.core.open(asked, now())
+        opened = pb.Opened(
+            lease_ms=call.worker.lease_ms,
+            reserve_ms=call.worker.reserve_ms,
+            max_deliver=queue.core.state.settings.max_deliver,
+        )
+        sender = Sender(call, request, opened)
+        queue.attach(sender)
+        first[0].ClearField("open")
+        try:
+            _handle(queue, sender, first)
+            request.inlet.intake = partial(_take, queue, sender)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_receive, queue, sender, later)
+                await sender.run(partial(queue.drained, call))
+                nursery.cancel_scope.cancel()
+        finally:
+            request.inlet.intake = None
+            queue.detach(sender)
+
+    async def Extend(self, input_message: pb.ExtendRequest, request: Request) -> pb.ExtendResponse:
+        _check_worker(input_message)
+        stream, group = input_message.stream, input_message.group
+        queue = await self._queues.get((stream, input_message.partition, group), create=False)
+        if queue is None:
+            raise rpc_error(StatusCode.NOT_FOUND, f"stream {shown(stream)} has no queue {shown(group)}")
+        queue.check()
+        lost = queue.core.extend(input_message, now())
+        queue.step()
+        return pb.ExtendResponse(lost=sorted(lost))
+
+    async def ListQueues(
+        self, input_message: pb.ListQueuesRequest, request: Request
+    ) -> pb.ListQueuesResponse:
+        names = await self._admin.names(input_message.stream)
+        return pb.ListQueuesResponse(queues=[pb.QueueName(stream=name, group=group) for name, group in names])
+
+    async def DescribeQueues(
+        self, input_message: pb.DescribeQueuesRequest, request: Request
+    ) -> pb.DescribeQueuesResponse:
+        return await self._admin.describe(input_message.stream, input_message.group)
+
+    async def RetryDeadJobs(
+        self, input_message: pb.RetryDeadJobsRequest, request: Request
+    ) -> pb.RetryDeadJobsResponse:
+        return await self._admin.retry(input_message)
+
+    async def PurgeQueue(
+        self, input_message: pb.PurgeQueueRequest, request: Request
+    ) -> pb.PurgeQueueResponse:
+        return await self._admin.purge(input_message)
+
+
+async def _receive(queue: RunningQueue, sender: Sender, requests: AsyncIterator[Frames]) -> None:
+    async for frames in requests:
+        _take(queue, sender, frames.data)
+    if queue.runs and not sender.failed:
+        queue.core.leave(sender.call, now())
+        sender.last = sender.call.received
+        queue.step()
+
+
+def _take(queue: RunningQueue, sender: Sender, data: bytes | bytearray | memoryview) -> int:
+    """Handle whole requests. Returns their size, because all are used."""
+    try:
+        _handle(queue, sender, _decode(data))
+    except RpcFailedError as error:
+        sender.fail(error)
+    return len(data)
+
+
+def _handle(queue: RunningQueue, sender: Sender, requests: list[pb.WorkRequest]) -> None:
+    queue.check()
+    call, moment = sender.call, now()
+    try:
+        for request in requests:
+            if call.ended or sender.failed:
+                return
+            _check_request(request, call.received)
+            queue.core.handle(call, request, moment)
+            if len(call.lost) > 2 * MAX_OFFSETS:
+                raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the worker does not read its responses")
+    finally:
+        queue.step()
+
+
+def _decode(data: bytes | bytearray | memoryview) -> list[pb.WorkRequest]:
+    requests, at, whole = [], 0, bytes(data)
+    while at < len(whole):
+        begin = at + PREFIX_SIZE
+        at = begin + PREFIX.unpack_from(whole, at)[1]
+        try:
+            requests.append(pb.WorkRequest.FromString(whole[begin:at]))
+        except DecodeError as error:
+            raise _invalid(f"a request of Work is not a WorkRequest: {error}") from None
+    return requests
+
+
+def _check_request(request: pb.WorkRequest, last: int) -> None:
+    if request.sequence <= last:
+        raise _invalid(f"sequence {request.sequence} follows {last}; each request needs a larger one")
+    if request.HasField("open"):
+        raise _invalid("only the first request of Work has `open`")
+    if request.credit > MAX_CREDIT:
+        raise _invalid(f"the credit is {request.credit}; a worker holds at most {MAX_CREDIT} jobs")
+    count = max(map(len, (request.start, request.done, request.retry, request.reject, request.release)))
+    if count > MAX_OFFSETS:
+        raise _invalid(f"a list of the request has {count} jobs; at most {MAX_OFFSETS} are allowed")
+    for failure in request.retry:
+        if failure.after_ms > MAX_AFTER_MS:
+            raise _invalid(f"job {failure.offset} is to wait {failure.after_ms} ms, more than ten years")
+
+
+def _check_worker(request: pb.Open | pb.ExtendRequest) -> None:
+    for name, text, most in (
+        ("group", request.group, MAX_GROUP_BYTES),
+        ("worker", request.worker, MAX_WORKER_BYTES),
+    ):
+        if not 0 < len(text.encode()) <= most or any(unicodedata.category(each) == "Cc" for each in text):
+            raise _invalid(
+                f"the {name} is {shown(text)}; it needs 1 to {most} bytes, and no control characters"
+            )
+    if request.lease_ms and not MIN_LEASE_MS <= request.lease_ms <= MAX_LEASE_MS:
+        raise _invalid(f"lease_ms is {request.lease_ms}; it must be from {MIN_LEASE_MS} to {MAX_LEASE_MS}")
+    if len(request.working) > MAX_OFFSETS:
+        raise _invalid(f"`working` has {len(request.working)} jobs; at most {MAX_OFFSETS} are allowed")
+    for each in request.working:
+        if each.offset < 0 or each.delivery > MAX_DELIVER:
+            raise _invalid(f"`working` has offset {each.offset} with delivery {each.delivery}")

@@ -1,0 +1,87 @@
+"""The sending side of a `Work` call: encodes responses, and keeps what the worker does not read yet.
+
+A response usually leaves in the turn that has caused it. Only if the worker has no room does the task of the
+call send it. Meanwhile the worker gets no more jobs, and other news wait in its `Call`, where they merge.
+
+Tests: tests/server/test_server_queues.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from liftbridge.broker.partitions.publisher import Signal
+from liftbridge.grpc_messages import message_frame
+from liftbridge.proto import queue_pb2 as pb
+from liftbridge.queues.state import Call
+from liftbridge.rpc import Frames, Request, RpcFailedError
+
+
+class Sender:
+    """Sends the responses of a call.
+
+    Attributes:
+        opened, limit: for the next response, if they are not None.
+        last: the sequence whose confirmation ends the call, after the worker has left.
+    """
+
+    def __init__(self, call: Call, request: Request, opened: pb.Opened) -> None:
+        self.call = call
+        self.opened: pb.Opened | None = opened
+        self.limit: str | None = None
+        self.last: int | None = None
+        self._request = request
+        self._waiting: list[bytes] = []
+        self._error: RpcFailedError | None = None
+        self._news = Signal()
+
+    @property
+    def failed(self) -> bool:
+        """Whether the call ends with an error."""
+        return self._error is not None
+
+    def send(self, jobs: bytes = b"", deliveries: Sequence[int] = (), *, leased: bool) -> bool:
+        """Send jobs and all news. Returns False if the worker has no room, so that they wait.
+
+        Arguments:
+            jobs: the encoded field `jobs`.
+            leased: whether no other server can lead. Only then may the worker go on with its reserve.
+        """
+        call = self.call
+        response = pb.WorkResponse(
+            received=call.received if leased else 0,
+            confirmed=call.confirmed,
+            deliveries=deliveries,
+            opened=self.opened,
+            limit=self.limit,
+        )
+        self.opened = self.limit = None
+        if call.lost:
+            response.lost.extend(sorted(call.lost))
+            call.lost.clear()
+        frame = message_frame(jobs + response.SerializeToString())
+        sent = not self._waiting and self._request.outlet.send_at_once(frame)
+        if not sent:
+            self._waiting.append(frame)
+        if not sent or self.last is not None:
+            self._news.set()
+        return sent
+
+    def fail(self, error: RpcFailedError) -> None:
+        """End the call."""
+        self._error = self._error or error
+        self._news.set()
+
+    async def run(self, drained: Callable[[], None]) -> None:
+        """Send what waits, until the call ends. Raises its error."""
+        while self._error is None:
+            if self._waiting:
+                await self._request.send(Frames(self._waiting[0]))
+                del self._waiting[0]
+                if not self._waiting:
+                    drained()
+            elif self.last is not None and self.call.confirmed >= self.last:
+                return
+            else:
+                await self._news.wait()
+        raise self._error

@@ -1,0 +1,192 @@
+"""Stores dead letters in the stream `<stream>.dead`, each once, and finds them again.
+
+The first letter creates the stream. Its subject is below the namespace of the cluster, which no other stream
+records, whatever its wildcards are. A stream of that name that exists already is used as it is.
+
+A leader of a queue can die between storing a letter and noting that. So each dying job has an offset from
+which its letter may exist, and the leader of the dead-letter stream looks there before it appends.
+
+Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+
+import trio
+
+from liftbridge._log import RecordFilter
+from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.queues.leaders import Leaders, append, committed, scan
+from liftbridge.log import BatchBuilder
+from liftbridge.metadata.model import Stream, StreamSettings
+from liftbridge.metadata.operations import CreateStream
+from liftbridge.metadata.state import ClusterState
+from liftbridge.proto import api_pb2
+from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.rpc import StatusCode, rpc_error
+
+LETTERS = "queues.letters"
+SUFFIX = ".dead"
+HEADER = "Liftbridge-Dead-"
+# The size of the letters in a request or an answer. One letter may be larger.
+MAX_BYTES = 1 << 20
+_ADDED = ("subject", "reply")  # readers add these headers to each message
+
+
+def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliveries: int) -> bytes:
+    """Encode the dead letter of a job. `queue` identifies the stream, the partition and the group."""
+    headers = {name: value for name, value in job.headers.items() if name not in _ADDED}
+    about = {
+        "Id": queue,
+        "Reason": reason,
+        "Group": group,
+        "Stream": job.stream,
+        "Partition": job.partition,
+        "Offset": job.offset,
+        "Subject": job.subject,
+        "Timestamp": job.timestamp,
+        "Deliveries": deliveries,
+    }
+    headers |= {HEADER + name: str(value).encode() for name, value in about.items()}
+    return api_pb2.Message(key=job.key, value=job.value, headers=headers).SerializeToString()
+
+
+def job_of(letter: api_pb2.Message) -> api_pb2.Message:
+    """Return the job that a dead letter is a copy of."""
+    about = letter.headers
+    headers = {name: value for name, value in about.items() if not name.startswith(HEADER)}
+    return api_pb2.Message(
+        offset=_origin(letter),
+        key=letter.key,
+        value=letter.value,
+        timestamp=int(about[f"{HEADER}Timestamp"]),
+        stream=about[f"{HEADER}Stream"].decode(),
+        partition=int(about[f"{HEADER}Partition"]),
+        subject=about[f"{HEADER}Subject"].decode(),
+        headers=headers | {"subject": about[f"{HEADER}Subject"]},
+    )
+
+
+def _origin(letter: api_pb2.Message) -> int:
+    return int(letter.headers[f"{HEADER}Offset"])
+
+
+class DeadLetters:
+    """See the module. Methods raise RpcFailedError and MetadataError."""
+
+    def __init__(self, leaders: Leaders) -> None:
+        self._leaders = leaders
+        # Not the subject of any stream, so that published copies of letters are not taken for letters.
+        self._subject = f"{leaders.controller.namespace}.dead".encode()
+        self._turns: dict[bytes, trio.Lock] = {}
+        leaders.serve(LETTERS, pb.LettersRequest, self._answer)
+
+    async def find_stream(self, of: Stream) -> Stream | None:
+        """Return the dead-letter stream of a stream, as the controller knows it."""
+        await self._leaders.refresh()
+        return self._leaders.state.streams.get(of.name + SUFFIX)
+
+    async def create_stream(self, of: Stream) -> Stream:
+        """Return the dead-letter stream of a stream. A new one is as safe as that stream."""
+        controller, name = self._leaders.controller, of.name + SUFFIX
+
+        def creation(state: ClusterState) -> CreateStream | None:
+            if name in state.streams:
+                return None
+            return controller.creation(
+                state,
+                name=name,
+                subject=f"{self._subject.decode()}.{of.stream_id.hex}",
+                replication_factor=min(len(of.partitions[0].target), len(controller.serving_brokers) or 1),
+                partitions=1,
+                settings=StreamSettings(
+                    compact_enabled=False,
+                    optimistic_concurrency_control=False,
+                    encryption=of.settings.encryption,
+                    min_isr=of.settings.min_isr,
+                    sync_policy=of.settings.sync_policy,
+                    compression=of.settings.compression,
+                ),
+            )
+
+        if name not in controller.state.streams:
+            await controller.change(creation)
+        return controller.state.stream(name)
+
+    async def ask(self, stream: Stream, request: pb.LettersRequest) -> pb.LettersAnswer:
+        """Send a request to the leader of a dead-letter stream."""
+        request.stream, request.stream_id = stream.name, stream.stream_id.bytes
+        return await self._leaders.ask((stream.name, 0), LETTERS, request, pb.LettersAnswer)
+
+    async def _answer(self, request: pb.LettersRequest) -> pb.LettersAnswer:
+        partition, leading = await self._leaders.leading(request.stream, 0)
+        if partition.stream.stream_id.bytes != request.stream_id:
+            raise rpc_error(StatusCode.ABORTED, f"stream {request.stream!r} was deleted and created again")
+        if request.offsets:
+            return await self._read(partition, request)
+        if not request.letters:
+            return await self._find(partition, request)
+        turn = self._turns.setdefault(request.stream_id, trio.Lock())
+        try:
+            async with turn:
+                end = await committed(partition, leading)
+                stored = {_origin(each) async for each in self._scan(partition, request, request.since, end)}
+                self._append_missing(partition, leading, request.letters, stored)
+                return pb.LettersAnswer(next=await committed(partition, leading))
+        finally:
+            if not turn.locked():
+                self._turns.pop(request.stream_id, None)
+
+    def _append_missing(
+        self, partition: Partition, leading: Leading, letters: Sequence[bytes], stored: set[int]
+    ) -> None:
+        builder, now = BatchBuilder(), time.time_ns()
+        for letter in map(api_pb2.Message.FromString, letters):
+            if _origin(letter) not in stored:
+                builder.add_record(
+                    key=letter.key or None,
+                    value=letter.value,
+                    timestamp=now,
+                    subject=self._subject,
+                    headers=api_pb2.Message(headers=letter.headers).SerializeToString(deterministic=True),
+                )
+        if builder.count and partition.model.readonly:
+            text = f"stream {partition.stream.name!r} is readonly; SetStreamReadonly makes it writable"
+            raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+        if builder.count:
+            append(partition, leading, builder)
+
+    def _scan(
+        self, partition: Partition, request: pb.LettersRequest, first: int, limit: int
+    ) -> AsyncGenerator[api_pb2.Message, None]:
+        only = RecordFilter(
+            subjects=[self._subject], headers=[(f"{HEADER}Id".encode(), request.queue.encode())]
+        )
+        return scan(partition, max(first, partition.model.purged), limit, only)
+
+    async def _find(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:
+        answer = pb.LettersAnswer(next=request.until)
+        async with aclosing(self._scan(partition, request, request.since, request.until)) as letters:
+            async for letter in letters:
+                if len(answer.jobs) >= request.most:
+                    answer.next = letter.offset
+                    break
+                answer.offsets.append(letter.offset)
+                answer.jobs.append(_origin(letter))
+        return answer
+
+    async def _read(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:
+        """Return letters. `offsets` of the answer has those that were looked for."""
+        answer, size = pb.LettersAnswer(), 0
+        for offset in request.offsets:
+            answer.offsets.append(offset)
+            async for letter in self._scan(partition, request, offset, offset + 1):
+                answer.letters.append(letter.SerializeToString())
+                size += len(answer.letters[-1])
+            if size >= MAX_BYTES:
+                break
+        return answer

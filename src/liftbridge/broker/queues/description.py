@@ -1,0 +1,114 @@
+"""Counts the jobs of a queue in one partition, for operators and metrics.
+
+Tests: tests/server/test_server_queues.py.
+"""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Mapping
+from contextlib import aclosing
+
+import trio
+
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.queues.leaders import scan
+from liftbridge.exposition import Families
+from liftbridge.log.counting import count_messages
+from liftbridge.proto import queue_pb2 as pb
+from liftbridge.queues.delays import SECOND
+from liftbridge.queues.state import QueueState
+
+OPEN_JOBS_SHOWN = 20
+
+_GAUGES = (
+    ("queue_waiting_jobs", "waiting", "Jobs that are due and not started."),
+    ("queue_started_jobs", "in_progress", "Jobs in progress."),
+    ("queue_delayed_jobs", "delayed", "Jobs that are not due yet."),
+    ("queue_dead_jobs", "dead", "Dead jobs that were neither retried nor purged."),
+)
+_COUNTERS = (
+    ("queue_done_total", "done", "Jobs that are done."),
+    ("queue_deliveries_total", "deliveries", "Jobs that workers have started."),
+    ("queue_redeliveries_total", "redeliveries", "Of these, second and later deliveries."),
+    ("queue_dead_letters_total", "dead_letters", "Dead letters that were stored."),
+    ("queue_removed_total", "removed", "Jobs whose messages were removed before they were done."),
+)
+
+
+async def count_unread(partition: Partition, offset: int, end: int) -> int:
+    """Return how many messages a range has. Without a readable log, each offset counts."""
+    count = None
+    if offset < end and partition.data.is_open:
+        count = await trio.to_thread.run_sync(count_messages, partition.data.log, offset, end)
+    return max(0, end - offset) if count is None else count
+
+
+async def describe(state: QueueState, partition: Partition, limit: str = "") -> pb.QueuePartition:
+    """Return the figures of a queue, without `open_jobs`. Raises RpcFailedError."""
+    jobs, workers, data = state.jobs, state.workers.values(), partition.data
+    start, end = data.bounds or (0, 0)
+    if data.is_open:
+        end = data.high_watermark + 1
+    unread = max(state.next, start)
+    described = pb.QueuePartition(
+        partition=partition.model.id,
+        leader=partition.model.leader,
+        waiting=len(jobs.ready) + sum(len(worker.reserve) for worker in workers) - len(state.ahead),
+        in_progress=sum(len(worker.started) for worker in workers),
+        delayed=len(jobs.delayed),
+        workers=sorted(worker.id for worker in workers if worker.call is not None or worker.started),
+        limit=limit,
+        **vars(state.counts),
+    )
+    described.dead += len(jobs.dying)
+    held = (min(each) for worker in workers for each in (worker.reserve, worker.started) if each)
+    oldest = max(start, min((unread, *jobs.ready[:1], *held)))
+    described.waiting = max(0, described.waiting + await count_unread(partition, unread, end))
+    if (described.waiting or described.in_progress) and data.is_open:
+        async with aclosing(scan(partition, oldest, end)) as messages:
+            first = await anext(messages, None)
+        described.oldest_timestamp = 0 if first is None else first.timestamp
+    return described
+
+
+def open_jobs(state: QueueState) -> list[pb.OpenJob]:
+    """Return the open jobs with the most deliveries."""
+    jobs = state.jobs
+    holders = {offset: worker.id for worker in state.workers.values() for offset in worker.started}
+    failed = (offset for offset, job in jobs.tracked.items() if job.failures)
+    counts = ((-jobs.failures(offset) - (offset in holders), offset) for offset in {*holders, *failed})
+    return [
+        pb.OpenJob(
+            offset=offset,
+            deliveries=-negative,
+            worker=holders.get(offset, ""),
+            due=jobs.tracked[offset].due if offset in jobs.delayed else 0,
+        )
+        for negative, offset in heapq.nsmallest(OPEN_JOBS_SHOWN, counts)
+    ]
+
+
+def add_metrics(
+    found: Families, described: Mapping[tuple[str, int, str], pb.QueuePartition], max_labelled: int
+) -> None:
+    """Add the metrics of queues, by stream, partition and group if there are not too many."""
+    wall = time.time_ns()
+    ages = {
+        key: max(0, wall - each.oldest_timestamp) / SECOND if each.oldest_timestamp else 0
+        for key, each in described.items()
+    }
+    gauges = [(found.gauge(name, text), field) for name, field, text in _GAUGES]
+    counters = [(found.counter(name, text), field) for name, field, text in _COUNTERS]
+    workers = found.gauge("queue_workers", "Workers of a queue.")
+    oldest = found.gauge("queue_oldest_seconds", "Age of the oldest job that is waiting or in progress.")
+    for key, each in described.items() if len(described) <= max_labelled else ():
+        labels = {"stream": key[0], "partition": str(key[1]), "group": key[2]}
+        for family, field in (*gauges, *counters):
+            family.add(getattr(each, field), **labels)
+        workers.add(len(each.workers), **labels)
+        oldest.add(ages[key], **labels)
+    found.gauge("queue_oldest_seconds_max", "The largest of them.", max(ages.values(), default=0))
+    full = sum(bool(each.limit) for each in described.values())
+    found.gauge("queues_full", "Queues that have reached queues.max.open.jobs in a partition.", full)

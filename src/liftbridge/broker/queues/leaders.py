@@ -1,0 +1,194 @@
+"""Asks the leader of a partition, on this server or another one, and lets leaders append their own records.
+
+Queues store their state and their dead letters without NATS. The leader of the target decides and appends in
+one step. So a late or repeated request cannot overtake a newer one, and no other stream records it.
+
+Tests: tests/clustering/test_queue_cluster.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any, TypeVar
+
+import trio
+from google.protobuf.message import Message
+
+from liftbridge._log import RecordFilter
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.internal_streams.creation import messages_in
+from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
+from liftbridge.broker.parts import Parts
+from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
+from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.operation_format import decode_message
+from liftbridge.proto import api_pb2
+from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.rpc.errors import status_of
+
+# How long a request looks for a leader. An election takes a few seconds.
+ASK_SECONDS = 10.0
+PAUSE_SECONDS = 0.05
+
+Answer = TypeVar("Answer", bound=Message)
+Handler = Callable[[Any], Awaitable[Message]]
+
+
+def is_temporary(error: RpcFailedError) -> bool:
+    """Whether a request may succeed at the next leader."""
+    status = error.status
+    return status.status_code is StatusCode.UNAVAILABLE or status.status_message.startswith(
+        "Server not partition leader"
+    )
+
+
+class Leaders:
+    """See the module. Methods raise RpcFailedError and MetadataError."""
+
+    def __init__(self, parts: Parts) -> None:
+        self.controller = parts[Metadata].controller
+        self.state = self.controller.state
+        self.streams = parts[Partitions].streams
+        self._cluster = parts[Metadata].cluster
+        self._pausing = parts[Partitions].pausing
+        self._handlers: dict[str, Handler] = {}
+
+    def serve(self, kind: str, request_type: type[Message], handler: Handler) -> None:
+        """Answer requests of a kind."""
+
+        async def answer(payload: bytes) -> bytes:
+            try:
+                result = await handler(decode_message(request_type, payload, "a request about queues"))
+            except (RpcFailedError, MetadataError) as error:
+                status = status_of(error)
+                assert status is not None, "both kinds have a status"
+                return pb.Envelope(
+                    code=status.status_code.value, text=status.status_message
+                ).SerializeToString()
+            return pb.Envelope(answer=result.SerializeToString()).SerializeToString()
+
+        self._handlers[kind] = handler
+        self._cluster.answers[kind] = answer
+
+    async def ask(
+        self,
+        where: tuple[str, int],
+        kind: str,
+        request: Message,
+        answer_type: type[Answer],
+        seconds: float = ASK_SECONDS,
+    ) -> Answer:
+        """Send a repeatable request to the leader of a stream's partition until one answers."""
+        problem = "it does not answer, or too few replicas are in sync"
+        with trio.move_on_after(seconds):
+            while True:
+                try:
+                    return await self._ask_once(where, kind, request, answer_type)
+                except RpcFailedError as error:
+                    if not is_temporary(error):
+                        raise
+                    problem = error.status.status_message
+                await trio.sleep(PAUSE_SECONDS)
+        text = f"no answer from the leader of partition {where[1]} of stream {where[0]!r} in {seconds:g} s"
+        raise rpc_error(StatusCode.UNAVAILABLE, f"{text}: {problem}")
+
+    async def _ask_once(
+        self, where: tuple[str, int], kind: str, request: Message, answer_type: type[Answer]
+    ) -> Answer:
+        leader = self.state.partition(*where).leader
+        if not leader or leader == self.controller.broker:  # a server that stops may lead unnamed
+            answer = await self._handlers[kind](request)
+            assert isinstance(answer, answer_type), f"{kind} has another answer"
+            return answer
+        try:
+            payload = await self._cluster.ask_broker(leader, kind, request.SerializeToString())
+        except NoAnswerError as error:
+            raise rpc_error(StatusCode.UNAVAILABLE, f"{leader} cannot be reached: {error}") from error
+        envelope = pb.Envelope.FromString(payload)
+        if envelope.code:
+            raise rpc_error(StatusCode(envelope.code), envelope.text)
+        return answer_type.FromString(envelope.answer)
+
+    async def leading(self, name: str, number: int) -> tuple[Partition, Leading]:
+        """Return a partition that this server leads, with its role. A paused one is resumed."""
+        if name not in self.state.streams or number >= len(self.state.streams[name].partitions):
+            await self.refresh()  # it may be new
+        partition = self.streams.partition(name, number)
+        if partition is None or partition.state is not State.LEADING:
+            self.state.partition(name, number)
+            try:
+                await self._pausing.resumed(name, number)
+            except NoRoomError as error:
+                raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
+            partition = self.streams.partition(name, number)
+        if partition is None:
+            leader = self.state.partition(name, number).leader
+            raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
+        while partition.state is State.LEADING and not partition.established:
+            await partition.waiters.wait()
+        if partition.state in (State.FOLLOWING, State.MOVED, State.DELETED):
+            raise ended(partition)
+        if partition.state is not State.LEADING or partition.leading is None:
+            raise rpc_error(StatusCode.UNAVAILABLE, ended(partition).status.status_message)
+        return partition, partition.leading
+
+    async def refresh(self) -> None:
+        """Apply all metadata operations that were committed before the call."""
+        try:
+            await self.controller.refresh()
+        except MetadataError as error:
+            raise rpc_error(StatusCode.UNAVAILABLE, error.text) from error
+
+
+def deposed(partition: Partition) -> RpcFailedError:
+    """Return the status for work that a leader could not finish."""
+    return rpc_error(StatusCode.UNAVAILABLE, f"the leader of {partition} has changed; call again")
+
+
+def append(partition: Partition, leading: Leading, builder: BatchBuilder) -> None:
+    """Append records of the server itself. Raises RpcFailedError if they are not appended."""
+    try:
+        if not leading.append_own(builder):
+            raise deposed(partition)
+    except (OSError, LogError) as error:
+        raise rpc_error(StatusCode.UNAVAILABLE, f"{partition} cannot store messages: {error}") from error
+
+
+async def committed(partition: Partition, leading: Leading) -> int:
+    """Wait until all that is in the log now is committed. Returns the offset after it."""
+    end = 0 if leading.ended else partition.data.log.next_offset
+    while not leading.ended and partition.data.high_watermark + 1 < end:
+        await partition.waiters.wait()
+    if leading.ended:
+        raise deposed(partition)
+    return end
+
+
+async def scan(
+    partition: Partition, offset: int, limit: int, only: RecordFilter | None = None
+) -> AsyncGenerator[api_pb2.Message, None]:
+    """Yield the messages in a range that pass a filter, also those that are not committed."""
+    while offset < limit:
+        try:
+            frames, offset = await trio.to_thread.run_sync(
+                partition.data.log.reader.read_frames, offset, limit, b"", READ_BYTES, False, only
+            )
+        except CorruptBatchError as error:
+            if not await partition.repaired(max(offset, error.first_offset), "reader"):
+                raise rpc_error(
+                    StatusCode.DATA_LOSS, f"the log of {partition} is damaged: {error}"
+                ) from error
+            continue
+        except LogClosedError as error:
+            raise deposed(partition) from error
+        except (OSError, LogError) as error:
+            raise rpc_error(StatusCode.INTERNAL, f"{partition} cannot be read: {error}") from error
+        for message in messages_in(frames):
+            yield message
+        limit = min(limit, partition.data.written_offset + 1)  # a former leader truncates its log

@@ -1,0 +1,207 @@
+"""The queues that this server leads: loads them when they are needed, and reports their metrics.
+
+A queue is loaded by its first call, and stays until the leadership ends. With metrics, the server also loads
+the queues that nobody calls, because a queue without workers is the one that needs an alert. That resumes no
+paused partition.
+
+Tests: tests/server/test_server_queues.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+
+import trio
+
+from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.parts import Parts
+from liftbridge.broker.queues.dead_letters import SUFFIX, DeadLetters
+from liftbridge.broker.queues.description import add_metrics, count_unread, describe
+from liftbridge.broker.queues.leaders import Leaders, deposed
+from liftbridge.broker.queues.running import RunningQueue, now
+from liftbridge.broker.queues.store import QueueStore
+from liftbridge.exposition import Families
+from liftbridge.metadata.brokers import BrokerState
+from liftbridge.metadata.errors import MetadataError, invalid
+from liftbridge.metadata.features import QUEUES_LEVEL
+from liftbridge.metadata.operations import DeleteStream
+from liftbridge.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
+from liftbridge.proto import queue_pb2
+from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.queues.core import Queue
+from liftbridge.queues.state import QueueState
+from liftbridge.queues.stored import HEAD, decode
+from liftbridge.queues.table import MAX_GROUPS, Answer, Request
+from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+
+REFRESH_SECONDS = 10.0
+# How long a server that stops waits for the last writes.
+STOP_SECONDS = 1.0
+
+Key = tuple[str, int, str]
+"""A stream, a partition and a group."""
+
+logger = logging.getLogger("liftbridge.queues")
+
+
+class Queues:
+    """See the module. Methods raise RpcFailedError and MetadataError."""
+
+    def __init__(self, parts: Parts, tasks: trio.Nursery) -> None:
+        self.leaders = Leaders(parts)
+        self.store = QueueStore(self.leaders)
+        self.max_open = parts.config.queues.max_open_jobs
+        self._dead_letters = DeadLetters(self.leaders)
+        self._max_metrics = parts.config.http.metrics_max_partitions
+        self._tasks = tasks
+        self._running: dict[Key, RunningQueue] = {}
+        self._loading: dict[Key, trio.Event] = {}
+        self._names: dict[int, Sequence[pb.Name]] = {}  # by partition of the cursors, as last listed
+        self._described: dict[Key, queue_pb2.QueuePartition] = {}
+        self._stopping = False
+        self.leaders.controller.subscribe(self._note)
+        if parts.config.http.listen is not None:
+            tasks.start_soon(self._refresh_regularly)
+
+    def check_usable(self) -> None:
+        """Refuse queues if cursors are off, or if a server could not keep their state."""
+        self.store.cursors()
+        for broker in self.leaders.state.brokers.values():
+            if broker.feature_level < QUEUES_LEVEL and broker.state is not BrokerState.REMOVED:
+                raise rpc_error(
+                    StatusCode.FAILED_PRECONDITION,
+                    f"broker {broker.id!r} runs a version of liftbridge that has no queues; start a newer "
+                    "one there first",
+                )
+
+    async def get(self, key: Key, *, create: bool, new_only: bool = False) -> RunningQueue | None:
+        """Return a queue of a partition that this server leads. None if it does not exist."""
+        while (loading := self._loading.get(key)) is not None:
+            await loading.wait()
+        if (queue := self._running.get(key)) is not None and queue.runs:
+            return queue
+        loading = self._loading[key] = trio.Event()
+        try:
+            return await self._load(key, create=create, new_only=new_only)
+        finally:
+            del self._loading[key]
+            loading.set()
+
+    async def _load(self, key: Key, *, create: bool, new_only: bool) -> RunningQueue | None:
+        self.check_usable()
+        if key[0] in RESERVED_NAMES:
+            raise invalid(f"stream {key[0]!r} is the server's own, and has no queues")
+        if len(key[0]) + len(SUFFIX) > MAX_NAME_LENGTH:
+            raise invalid(f"the name of stream {shown(key[0])} is too long to add {SUFFIX} for dead letters")
+        partition, leading = await self.leaders.leading(*key[:2])
+        fence = fence_of(partition, key[2])
+        answer = await self.store.ask(Request(kind=Request.CREATE if create else Request.OPEN, fence=fence))
+        if answer.outcome == Answer.TOO_MANY:
+            text = f"{partition} has {MAX_GROUPS} queues; delete those that are not needed"
+            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, text)
+        if answer.outcome == Answer.FENCED or leading.ended or partition.state is not State.LEADING:
+            raise deposed(partition)
+        if HEAD in answer.parts:
+            state = decode(answer.parts, now())
+        elif create:
+            state = await _new_state(partition, new_only=new_only and not answer.added)
+        else:
+            return None
+        if self._stopping:
+            raise _stopping()
+        core = Queue(state, self.max_open, partition.data.high_watermark + 1, now())
+        core.changed = HEAD not in answer.parts
+        queue = self._running[key] = RunningQueue(
+            partition, leading, fence, core, self.store, self._dead_letters
+        )
+        self._tasks.start_soon(self._run, key, queue)
+        await queue.stored()
+        return queue
+
+    async def _run(self, key: Key, queue: RunningQueue) -> None:
+        await queue.run()
+        if self._running.get(key) is queue:
+            del self._running[key]
+
+    async def stop(self) -> None:
+        """Confirm the results that have arrived, and end all calls."""
+        self._stopping = True
+        running = list(self._running.values())
+        with trio.move_on_after(STOP_SECONDS):
+            for queue in running:
+                with suppress(RpcFailedError):  # workers send their results to the next leader
+                    await queue.stored()
+        for queue in running:
+            queue.end(_stopping())
+
+    def _note(self, _index: int, operation: object, _outcome: object) -> None:
+        if self._stopping or not isinstance(operation, DeleteStream):
+            return
+        if CURSORS_STREAM in self.leaders.state.streams:
+            self._tasks.start_soon(self._remove_deleted, operation.name)
+
+    async def _remove_deleted(self, stream: str) -> None:
+        """A list removes the queues of deleted streams. If this one fails, a later one does it."""
+        number = self.store.partition_of(stream)
+        partition = self.leaders.streams.partition(CURSORS_STREAM, number)
+        if partition is not None and partition.state is State.LEADING:
+            with suppress(RpcFailedError, MetadataError):
+                await self.store.names(number, stream)
+
+    # -- metrics -----------------------------------------------------------------------------------------
+
+    async def _refresh_regularly(self) -> None:
+        while True:
+            try:
+                self.check_usable()
+                await self._load_all()
+            except (RpcFailedError, MetadataError) as error:
+                logger.debug("the metrics may lack queues without workers: %s", error)
+            described = {}
+            for key, queue in list(self._running.items()):
+                if queue.runs:
+                    queue.tick()
+                    with suppress(RpcFailedError):  # it has ended meanwhile
+                        described[key] = await describe(queue.core.state, queue.partition, queue.limit)
+            self._described = described
+            await trio.sleep(REFRESH_SECONDS)
+
+    async def _load_all(self) -> None:
+        for model in self.store.cursors().partitions:
+            if not model.paused:
+                self._names[model.id] = await self.store.names(model.id, seconds=1.0)
+            elif model.id not in self._names:
+                continue
+            for name in self._names[model.id]:
+                partition = self.leaders.streams.partition(name.stream, name.partition)
+                if partition is not None and partition.state is State.LEADING:
+                    await self.get((name.stream, name.partition, name.group), create=False)
+
+    def add_metrics(self, found: Families) -> None:
+        """Add the figures of the last refresh."""
+        add_metrics(found, self._described, self._max_metrics)
+
+
+def fence_of(partition: Partition, group: str) -> pb.Fence:
+    """Return the fence of a new run."""
+    return pb.Fence(
+        name=pb.Name(stream=partition.stream.name, partition=partition.model.id, group=group),
+        stream_id=partition.stream.stream_id.bytes,
+        epoch=partition.model.leader_epoch,
+        run=secrets.randbits(64),
+        partitions=len(partition.stream.partitions),
+    )
+
+
+async def _new_state(partition: Partition, *, new_only: bool) -> QueueState:
+    start, end = partition.data.start_offset, partition.data.high_watermark + 1
+    if new_only or start >= end:
+        return QueueState(next=max(start, end))
+    return QueueState(next=start, absent=end - start - await count_unread(partition, start, end))
+
+
+def _stopping() -> RpcFailedError:
+    return rpc_error(StatusCode.UNAVAILABLE, "the server is shutting down; call the next leader")

@@ -1,0 +1,109 @@
+"""Keeps the state of queues in the stream `__cursors`.
+
+The name of a stream selects the partition for all its queues. The leader of that partition reads their
+records once for each leadership, and from then on writes all of them itself (`queues/table.py`). The records
+have a subject on which `__cursors` does not listen, so nobody can publish them.
+
+Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.py.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+import zlib
+from collections import defaultdict
+from collections.abc import Sequence
+
+import trio
+
+from liftbridge._log import RecordFilter
+from liftbridge.broker.internal_streams.cursors import SWITCH_ON
+from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.queues.leaders import ASK_SECONDS, Leaders, append, committed, scan
+from liftbridge.log import BatchBuilder
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.queues.table import Answer, QueueTable, Record, Request
+from liftbridge.rpc import StatusCode, rpc_error
+
+STORE = "queues.store"
+
+
+class QueueStore:
+    """See the module. Methods raise RpcFailedError and MetadataError."""
+
+    def __init__(self, leaders: Leaders) -> None:
+        self._leaders = leaders
+        self._subject = f"{leaders.controller.namespace}.queues".encode()
+        self._tables: dict[int, tuple[Leading, QueueTable]] = {}
+        self._loading: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+        leaders.serve(STORE, Request, self._answer)
+
+    def cursors(self) -> Stream:
+        """Return the stream of the cursors."""
+        stream = self._leaders.state.streams.get(CURSORS_STREAM)
+        if stream is None:
+            text = f"queues store their state with the cursors, and cursors are off; {SWITCH_ON}"
+            raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+        return stream
+
+    def partition_of(self, stream: str) -> int:
+        """Return the partition of the cursors that has the queues of a stream."""
+        return zlib.crc32(stream.encode()) % len(self.cursors().partitions)
+
+    async def ask(self, request: Request) -> Answer:
+        """Have a request about one queue decided. What it changes is committed on return."""
+        request.cursors_partition = self.partition_of(request.fence.name.stream)
+        return await self._leaders.ask((CURSORS_STREAM, request.cursors_partition), STORE, request, Answer)
+
+    async def names(self, number: int, stream: str = "", seconds: float = ASK_SECONDS) -> Sequence[pb.Name]:
+        """Return the queues in a partition of the cursors: those of a stream, or all."""
+        request = Request(kind=Request.LIST, cursors_partition=number)
+        request.fence.name.stream = stream
+        return (await self._leaders.ask((CURSORS_STREAM, number), STORE, request, Answer, seconds)).names
+
+    async def _answer(self, request: Request) -> Answer:
+        partition, leading = await self._leaders.leading(CURSORS_STREAM, request.cursors_partition)
+        table = await self._table(partition, leading)
+        if request.kind == Request.LIST:
+            answer, records = self._list(table, request.fence.name.stream)
+        else:
+            answer, records = table.decide(request)
+        if records:
+            builder, now = BatchBuilder(), time.time_ns()
+            for key, value in records:
+                builder.add_record(key=key, value=value or None, timestamp=now, subject=self._subject)
+            append(partition, leading, builder)
+            table.apply(records)
+        if request.kind not in (Request.LIST, Request.READ):
+            await committed(partition, leading)
+        return answer
+
+    def _list(self, table: QueueTable, stream: str) -> tuple[Answer, list[Record]]:
+        """Return the queues that exist, and the records that remove those of deleted streams."""
+        answer, records, state = Answer(), [], self._leaders.state
+        for fence in table.fences(stream):
+            # The epoch is an index of the metadata log. Before it, this server may not know the stream yet.
+            if state.applied_index < fence.epoch or state.stream_by_id(uuid.UUID(bytes=fence.stream_id)):
+                answer.names.append(fence.name)
+            else:
+                records += table.removal(fence.name)
+        return answer, records
+
+    async def _table(self, partition: Partition, leading: Leading) -> QueueTable:
+        number = partition.model.id
+        if number not in self._tables or self._tables[number][0] is not leading:
+            async with self._loading[number]:
+                if number not in self._tables or self._tables[number][0] is not leading:
+                    self._tables[number] = leading, await self._load(partition, leading)
+        return self._tables[number][1]
+
+    async def _load(self, partition: Partition, leading: Leading) -> QueueTable:
+        table, end = QueueTable(), await committed(partition, leading)
+        async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
+            table.apply([(message.key, message.value)])
+        await committed(partition, leading)  # only a leader knows that its log has not changed meanwhile
+        return table
