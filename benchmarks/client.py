@@ -4,9 +4,10 @@
 before the next; `subscribe` reads a stream from its beginning to its end as `Message` objects, by `async for`
 and by `batch`. The server is one of its own, sync policy `never`; the client runs in this process, on Trio
 and on asyncio. Both ways to publish also run without producer numbers, as with servers of earlier versions;
-the runs with and without take turns.
+the runs with and without take turns. `--tracing api` imports OpenTelemetry without a provider;
+`--tracing sdk` records every span and exports none.
 
-    python benchmarks/client.py [--messages 100000] [--size 128] [--repeat 5] [--data-dir .]
+    python benchmarks/client.py [--messages 100000] [--size 128] [--repeat 5] [--data-dir .] [--tracing api]
 """
 
 from __future__ import annotations
@@ -111,7 +112,18 @@ async def measure(server: ServerUnderTest, options: argparse.Namespace, prefix: 
     ]
 
 
+def begin_tracing(how: str) -> None:
+    from opentelemetry import trace
+
+    if how == "sdk":
+        from opentelemetry.sdk.trace import TracerProvider
+
+        trace.set_tracer_provider(TracerProvider())
+
+
 async def main(options: argparse.Namespace) -> None:
+    if options.tracing:
+        begin_tracing(options.tracing)
     facts = machine.describe()
     print(machine_line(facts), flush=True)
     head = ["", "messages/s", "client CPU us/message", "server CPU us/message"]
@@ -131,4 +143,5 @@ if __name__ == "__main__":
     parser.add_argument("--size", type=int, default=128, help="bytes in a value (128)")
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument("--data-dir", type=Path, default=Path())
+    parser.add_argument("--tracing", choices=("api", "sdk"))
     trio.run(main, parser.parse_args())

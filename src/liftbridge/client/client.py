@@ -11,8 +11,9 @@ from __future__ import annotations
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import anyio
@@ -43,6 +44,8 @@ from liftbridge.client.routing import CURSORS, Router, open_router
 from liftbridge.client.stream_subjects import put_subjects, several_subjects, subjects_of
 from liftbridge.client.subscription import OnGap, Subscription, Wanted, leader_info
 from liftbridge.client.table_call import TableCall
+from liftbridge.client.traced_publishing import TracedPublisher
+from liftbridge.client.tracing import reading_of, spans_of, with_send_span
 from liftbridge.client.values import (
     Ack,
     AckPolicy,
@@ -270,6 +273,7 @@ class Client(TableCall):
 
     # -- publishing ------------------------------------------------------------------------------------
 
+    @with_send_span("stream")
     async def publish(
         self,
         stream: str,
@@ -349,6 +353,7 @@ class Client(TableCall):
             self._producers.put_back(stream, chosen, producer)
         return ack
 
+    @with_send_span("subject")
     async def publish_to_subject(
         self,
         subject: str,
@@ -419,7 +424,8 @@ class Client(TableCall):
             at_least_once: send messages again whose acks were lost, also if servers of earlier versions may
                 store them twice.
         """
-        publisher = Publisher(
+        spans = spans_of(self._options)
+        publisher = (Publisher if spans is None else partial(TracedPublisher, spans))(
             self._router,
             stream,
             self._options,
@@ -488,11 +494,15 @@ class Client(TableCall):
             raise ValueError("give either a partition or all_partitions=True")
         only = Filter.of(subjects, keys, headers)
         wanted = Wanted(stream, partition or 0, start, stop, reverse, resume, read_replica, filter=only)
+        found: Subscription
         if all_partitions:
-            return WholeStream(self._router, wanted, self._options, on_gap, self.partition_watch)
-        if partition is None:
-            return FirstPartition(self._router, wanted, self._options, on_gap, self.partition_watch)
-        return Subscription(self._router, wanted, self._options, on_gap)
+            found = WholeStream(self._router, wanted, self._options, on_gap, self.partition_watch)
+        elif partition is None:
+            found = FirstPartition(self._router, wanted, self._options, on_gap, self.partition_watch)
+        else:
+            found = Subscription(self._router, wanted, self._options, on_gap)
+        found._spans = reading_of(self._options)
+        return found
 
     async def latest(
         self,
@@ -580,7 +590,8 @@ class Client(TableCall):
         try:
             async with Job(self._router.tasks, consumer.run):
                 await consumer.begun()
-                yield consumer
+                with consumer._spans or nullcontext():
+                    yield consumer
         finally:
             with anyio.CancelScope(shield=True), anyio.move_on_after(self._options.timeout):
                 await consumer.leave()

@@ -53,6 +53,7 @@ from liftbridge.client.membership import Membership, Standing
 from liftbridge.client.options import Options
 from liftbridge.client.routing import Router
 from liftbridge.client.subscription import TRANSIENT, Member, OnGap, Subscription, Wanted
+from liftbridge.client.tracing import reading_of
 from liftbridge.client.turns import Turns
 from liftbridge.client.values import Gap, Message, StartPosition, Timestamp, names_of, nanoseconds_of
 from liftbridge.client.wakeups import Wakeup
@@ -177,6 +178,7 @@ class Consumer:
         self._batch_end = -1
         self._current: tuple[_Place, int] | None = None  # handed out, not handled yet
         self._turns = Turns()
+        self._spans = reading_of(options, group, consumer)
         self._let_go = Wakeup()
         self._poll_now = anyio.Event()
         self._asked = anyio.Event()
@@ -197,6 +199,9 @@ class Consumer:
         return self
 
     async def __anext__(self) -> Message:
+        spans = self._spans
+        if spans is not None:
+            spans.finish()
         self._note_handled()
         if self._batch and self._turns.due():
             await self._turns.end()
@@ -207,7 +212,7 @@ class Consumer:
                 # After a rejoin, what this member was handling meanwhile comes again.
                 if message.offset > place.position.handled:
                     self._current = place, message.offset
-                    return message
+                    return message if spans is None else spans.begin(message)
             if self._batch_end >= 0:
                 self._note_left_out()
             if self._closed:

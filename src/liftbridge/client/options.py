@@ -49,10 +49,12 @@ class Options:
     """For how long a member of a consumer group stays one while its program blocks the event loop."""
     write_buffer: int = 1 * MIB
     """Bytes that wait for the socket of a connection; who has more to send waits."""
+    tracing: bool = True
+    """Whether to take part in the traces of a program that uses OpenTelemetry."""
 
     def __post_init__(self) -> None:
         for field in fields(self):
-            if not getattr(self, field.name) > 0:
+            if field.type != "bool" and not getattr(self, field.name) > 0:
                 raise ValueError(f"{field.name} must be positive, not {getattr(self, field.name)!r}")
         if not 64 * KIB <= self.stream_window < 1 << 31:
             raise ValueError(f"stream_window must lie between 65536 and 2147483647, not {self.stream_window}")

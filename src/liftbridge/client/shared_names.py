@@ -31,6 +31,7 @@ from liftbridge.client.cluster_streams import (
 from liftbridge.client.options import Options
 from liftbridge.client.partitioners import Partitioner, RoundRobin, by_key, partition_of_key
 from liftbridge.client.tls import tls_context
+from liftbridge.client.tracing import process_span
 from liftbridge.client.values import (
     Ack,
     AckPolicy,
@@ -54,6 +55,7 @@ __all__ = [
     "Options",
     "tls_context",
     "interrupt_on_sigterm",
+    "process_span",
     "Outgoing",
     "Ack",
     "AckPolicy",

@@ -28,6 +28,7 @@ from datetime import datetime, timezone
 from itertools import groupby
 from operator import length_hint
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
@@ -54,6 +55,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.filters import CONFIRMED, Filter
 from liftbridge.client.options import Options
 from liftbridge.client.routing import Pauses, Router
+from liftbridge.client.tracing import receiving
 from liftbridge.client.turns import Turns
 from liftbridge.client.values import (
     Gap,
@@ -69,6 +71,9 @@ from liftbridge.client.values import (
 )
 from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2
+
+if TYPE_CHECKING:
+    from liftbridge.client.spans import Reading
 
 _LEADER_ATTEMPTS = 5
 _STEADY = 5.0  # seconds of a live subscription after which a fault counts as a new one
@@ -166,6 +171,7 @@ class Subscription:
         self._options = options
         self._on_gap = on_gap
         self._turns = Turns()
+        self._spans: Reading | None = None  # only if a program that traces reads it itself
         self._name = f"partition {wanted.partition} of stream {wanted.stream!r}"
         self._request = api_pb2.SubscribeRequest()
         self._call: Call | None = None
@@ -201,6 +207,8 @@ class Subscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._spans is not None:
+            self._spans.finish(error)
         self.close()
 
     @property
@@ -220,13 +228,16 @@ class Subscription:
         return self
 
     async def __anext__(self) -> Message:
+        spans = self._spans
+        if spans is not None:
+            spans.finish()
         if self._turns.due() and length_hint(self._arrived):
             await self._turns.end()
         for message in self._arrived:
-            return message
+            return message if spans is None else spans.begin(message)
         self._arrived = iter(await self._batch())
         for message in self._arrived:
-            return message
+            return message if spans is None else spans.begin(message)
         raise StopAsyncIteration
 
     async def batch(self) -> list[Message]:
@@ -235,7 +246,8 @@ class Subscription:
         Raises:
             LiftbridgeError: as iteration does.
         """
-        return list(self._arrived) or await self._batch()
+        received = receiving(self._spans)
+        return received(list(self._arrived) or await self._batch())
 
     async def progress(self) -> Progress | None:
         """As `batch`, but it also returns when a filter has only left out messages. None at the end.
@@ -243,9 +255,11 @@ class Subscription:
         So a program can store a cursor, or show how far a search is, while no message passes.
         """
         if self._filter is not None and not length_hint(self._arrived):
-            raw = await self._next_encoded()
-            return None if raw is None else replace(self._reached, messages=list(map(message_of, raw)))
-        messages = list(self._arrived) or await self._batch()
+            received, raw = receiving(self._spans), await self._next_encoded()
+            return (
+                None if raw is None else replace(self._reached, messages=received(list(map(message_of, raw))))
+            )
+        messages = await self.batch()
         if not messages:
             return None
         last = messages[-1]

@@ -23,6 +23,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from liftbridge.client import client, cluster, groups, publish_future, publishing, subscription
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.sync_loop import EventLoop, Held
+from liftbridge.client.tracing import receiving
 from liftbridge.client.values import Ack, Message, Outgoing, Progress
 
 A = TypeVar("A")
@@ -40,24 +41,32 @@ class _Facade(Generic[A]):
         self._loop = loop
         self._original = original
 
+    def _left(self, error: BaseException | None) -> None:
+        """Called in the caller's thread when the block of this object is left."""
 
-class _Block(Generic[T, R]):
+
+F = TypeVar("F", bound=_Facade[Any])
+
+
+class _Block(Generic[T, F]):
     """A block for `with`, where the async client has one for `async with`."""
 
     def __init__(
         self,
         loop: EventLoop,
         manager: AbstractAsyncContextManager[T, bool | None],
-        facade: Callable[[EventLoop, T], R],
+        facade: Callable[[EventLoop, T], F],
     ) -> None:
         self._loop = loop
         self._held = Held(loop, manager)
         self._facade = facade
 
-    def __enter__(self) -> R:
-        return self._facade(self._loop, self._held.open())
+    def __enter__(self) -> F:
+        self._entered = self._facade(self._loop, self._held.open())
+        return self._entered
 
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._entered._left(error)
         self._held.close(failed=error is not None)
 
 
@@ -176,12 +185,16 @@ class Subscription(_Facade[subscription.Subscription]):
         self._held = Held(loop, original)
         self._arrived: deque[Message] = deque()
         self._progress: Progress | None = None
+        # Spans have to be current in the caller's thread, not in that of the loop.
+        self._spans, original._spans = original._spans, None
 
     def __enter__(self) -> Subscription:
         self._held.open()
         return self
 
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self._spans is not None:
+            self._spans.finish(error)
         self._arrived.clear()
         self._progress = None
         with suppress(ClientClosedError):  # then it has ended, too
@@ -191,11 +204,14 @@ class Subscription(_Facade[subscription.Subscription]):
         return self
 
     def __next__(self) -> Message:
+        spans = self._spans
+        if spans is not None:
+            spans.finish()
         if not self._arrived:
             self._loop.run(self._fetch)
             if not self._arrived:
                 raise StopIteration
-        return self._arrived.popleft()
+        return self._arrived.popleft() if spans is None else spans.begin(self._arrived.popleft())
 
     def batch(self) -> list[Message]:
         """Return the messages that have arrived, at least one; an empty list at the end.
@@ -203,8 +219,12 @@ class Subscription(_Facade[subscription.Subscription]):
         Raises:
             LiftbridgeError: as iteration does.
         """
+        received = receiving(self._spans)
         if not self._arrived:
             self._loop.run(self._fetch)
+        return received(self._take())
+
+    def _take(self) -> list[Message]:
         arrived, self._arrived = self._arrived, deque()
         return list(arrived)
 
@@ -213,10 +233,11 @@ class Subscription(_Facade[subscription.Subscription]):
 
         So a program can store a cursor, or show how far a search is, while no message passes.
         """
+        received = receiving(self._spans)
         if not self._arrived and self._progress is None:
             self._loop.run(self._fetch_progress)
         found, self._progress = self._progress, None
-        messages = self.batch() if self._arrived else []
+        messages = received(self._take())
         if found is None and messages:
             return Progress(messages[-1].partition, messages, messages[-1].offset, messages[-1].timestamp)
         return None if found is None else replace(found, messages=messages)
@@ -266,17 +287,24 @@ class Consumer(_Facade[groups.Consumer]):
         self.group = original.group
         self.id = original.id
         self._next: Message | None = None
+        self._spans, original._spans = original._spans, None  # as in `Subscription`
+
+    def _left(self, error: BaseException | None) -> None:
+        if self._spans is not None:
+            self._spans.finish(error)
 
     def __iter__(self) -> Iterator[Message]:
         return self
 
     def __next__(self) -> Message:
+        if self._spans is not None:
+            self._spans.finish()
         if self._next is None:
             self._loop.run(self._fetch)
             if self._next is None:
                 raise StopIteration
         message, self._next = self._next, None
-        return message
+        return message if self._spans is None else self._spans.begin(message)
 
     async def _fetch(self) -> None:
         self._next = await anext(self._original, None)

@@ -36,6 +36,7 @@ from functools import partial
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from liftbridge.client.errors import ClientClosedError
+from liftbridge.client.tracing import in_callers_trace
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -71,7 +72,7 @@ class EventLoop:
             raise ClientClosedError(text)
         if threading.get_ident() == worker.thread.ident:
             raise RuntimeError("functions that the client calls, such as partitioners, cannot use it")
-        call = _Call(partial(function, *args, **kwargs))
+        call = _Call(partial(in_callers_trace(function), *args, **kwargs))
         try:
             worker.begin(call)
             # Importing Polars makes the system restart a wait without a time-out after Ctrl-C.

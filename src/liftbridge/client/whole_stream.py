@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import replace
+from types import TracebackType
 
 import anyio
 import anyio.abc
@@ -72,8 +73,10 @@ class WholeStream(Subscription):
         if self._failure is not None:
             raise self._failure
 
-    async def __aexit__(self, *_: object) -> None:
-        self.close()
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await super().__aexit__(kind, error, trace)
         await self._job.__aexit__(None, None, None)
 
     @property

@@ -1,0 +1,233 @@
+"""The spans of the client, by OpenTelemetry's semantic conventions for messaging.
+
+Only `tracing.py` imports this module, and only in a program that has set a tracer provider.
+
+A `send` span lasts until the ack. The headers of the message carry its context, in the format of the
+program's propagators. A `process` span is a child of that span, and has a link to it. It is the current span
+from the moment when a loop gets its message until the loop asks for the next one, or its block is left.
+
+A loop has no `with` block of its own, so it cannot rely on the tokens of contexts: another task may ask for
+the next message, and the loops of two readers may take turns. Instead, the context of a `process` span refers
+to the one around it, and contexts whose spans have ended are skipped.
+
+Invariants:
+- The caller's headers are never changed, and headers that cannot be read never stop a reader.
+- Spans have no keys, values or subjects of stored messages, which may be personal data.
+
+Tests: tests/client/test_client_tracing.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from opentelemetry import context, propagate, trace
+
+from liftbridge.client.values import Ack, Message
+
+# The SDK keeps so many links of a span, unless it is configured otherwise.
+MAX_LINKS = 128
+
+_PARTITION = "messaging.destination.partition.id"
+_OFFSET = "messaging.liftbridge.offset"
+_PROCESSING = context.create_key("liftbridge-processing")
+
+Headers = Mapping[str, bytes]
+Attributes = dict[str, str | int | bool]
+
+logger = logging.getLogger("liftbridge.client")
+
+
+class Spans:
+    """Makes spans with one tracer."""
+
+    def __init__(self, tracer: trace.Tracer) -> None:
+        self._tracer = tracer
+
+    def sending(self, name: str, headers: Headers | None, *, is_subject: bool = False) -> Sending:
+        """Begin the span of a message to a stream or a subject."""
+        return Sending(self._tracer, name, headers or {}, is_subject=is_subject)
+
+    def reading(self, group: str = "", consumer: str = "") -> Reading:
+        """Return what makes the spans of one reader."""
+        member = {"messaging.consumer.group.name": group, "messaging.client.id": consumer}
+        return Reading(self._tracer, {name: value for name, value in member.items() if value})
+
+
+class Sending:
+    """The span of a message that is published.
+
+    Attributes:
+        headers: the caller's, and those with the context.
+    """
+
+    def __init__(self, tracer: trace.Tracer, name: str, headers: Headers, *, is_subject: bool) -> None:
+        parent = context.get_current()
+        ours, theirs = _span_context(parent), _span_context(_extracted(headers, context.Context()))
+        # A message that belongs to another trace stays there, as when a program relays an outbox.
+        foreign = theirs.is_valid and theirs.trace_id != ours.trace_id
+        if foreign and not ours.is_valid:
+            parent = _extracted(headers, parent)
+        self._span = tracer.start_span(
+            "send" if is_subject else f"send {name}",  # subjects often have ids, and names must be few
+            parent,
+            trace.SpanKind.CLIENT if foreign else trace.SpanKind.PRODUCER,
+            _attributes("send", name, headers),
+            [trace.Link(theirs)] if foreign else None,
+        )
+        self.headers = (
+            headers if foreign else _injected(headers, trace.set_span_in_context(self._span, parent))
+        )
+
+    def end(self, ack: Ack | None, error: BaseException | None = None) -> None:
+        """End the span with the ack, or with what went wrong."""
+        if ack is not None and ack.partition >= 0:
+            self._span.set_attributes({_PARTITION: str(ack.partition), _OFFSET: ack.offset})
+        if ack is not None and ack.duplicate:
+            self._span.set_attribute("messaging.liftbridge.duplicate", True)
+        _end(self._span, error)
+
+
+@dataclass(eq=False)
+class _Processing:
+    """A `process` span, and the context that was current before it."""
+
+    span: trace.Span
+    outer: context.Context
+    ended: bool = False
+
+
+class Reading:
+    """The spans of one reader. As a context manager, it ends the last one with the error of the block."""
+
+    def __init__(self, tracer: trace.Tracer, member: Attributes) -> None:
+        self._tracer = tracer
+        self._member = member
+        self._current: _Processing | None = None
+
+    def __enter__(self) -> Reading:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.finish(error)
+
+    def begin(self, message: Message, more: Attributes | None = None) -> Message:
+        """Make the span of a message the current one, and return the message."""
+        outer = _without_ended(context.get_current())
+        around = _around_all_messages(outer)
+        parent = _extracted(message.headers, around)
+        created, ambient = _span_context(parent), _span_context(around)
+        # The conventions ask for a link to the span that the new one would have had as its parent.
+        links = (
+            [] if created == ambient else [trace.Link(each) for each in (created, ambient) if each.is_valid]
+        )
+        attributes = _attributes("process", message.stream, message.headers) | self._member | _place(message)
+        name, kind = f"process {message.stream}", trace.SpanKind.CONSUMER
+        span = self._tracer.start_span(name, parent, kind, attributes | (more or {}), links)
+        self._current = _Processing(span, outer)
+        context.attach(context.set_value(_PROCESSING, self._current, trace.set_span_in_context(span, parent)))
+        return message
+
+    def finish(self, error: BaseException | None = None) -> None:
+        """End the span of the last message, if there is one."""
+        processing, self._current = self._current, None
+        if processing is not None:
+            processing.ended = True
+            _end(processing.span, error)
+            context.attach(_without_ended(context.get_current()))
+
+    def received(self, messages: list[Message], since: int) -> list[Message]:
+        """Record a batch that was asked for at a time, in ns since the epoch, and return it."""
+        if not messages:
+            return messages
+        created = (
+            (_span_context(_extracted(each.headers, context.Context())), each)
+            for each in messages[:MAX_LINKS]
+        )
+        stream = messages[0].stream
+        self._tracer.start_span(
+            f"receive {stream}",
+            kind=trace.SpanKind.CLIENT,
+            attributes=_attributes("receive", stream, {}) | {"messaging.batch.message_count": len(messages)},
+            links=[trace.Link(found, _place(message)) for found, message in created if found.is_valid],
+            start_time=since,
+        ).end()
+        return messages
+
+
+def _processing_in(given: context.Context) -> _Processing | None:
+    """Return the `process` span that is current in a context. None also if the program has begun a span
+    within it."""
+    found = given.get(_PROCESSING)
+    return found if isinstance(found, _Processing) and found.span is trace.get_current_span(given) else None
+
+
+def _without_ended(given: context.Context) -> context.Context:
+    while (processing := _processing_in(given)) is not None and processing.ended:
+        given = processing.outer
+    return given
+
+
+def _around_all_messages(given: context.Context) -> context.Context:
+    """Return the context outside of the messages of other readers, which say nothing about the next one.
+    Ended spans on the way are forgotten, so that readers that take turns keep no growing chain."""
+    while (processing := _processing_in(given)) is not None:
+        given = processing.outer = _without_ended(processing.outer)
+    return given
+
+
+def _attributes(operation: str, destination: str, headers: Headers) -> Attributes:
+    found: Attributes = {
+        "messaging.system": "liftbridge",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+        "messaging.destination.name": destination,
+    }
+    if isinstance(given := headers.get("Nats-Msg-Id"), bytes):
+        found["messaging.message.id"] = given.decode(errors="backslashreplace")
+    return found
+
+
+def _place(message: Message) -> Attributes:
+    return {_PARTITION: str(message.partition), _OFFSET: message.offset}
+
+
+def _end(span: trace.Span, error: BaseException | None) -> None:
+    if isinstance(error, Exception):  # a cancellation or Ctrl-C is no fault of the message
+        span.set_attribute("error.type", type(error).__qualname__)
+        span.set_status(trace.Status(trace.StatusCode.ERROR, str(error)))
+        span.record_exception(error)
+    span.end()
+
+
+def _span_context(given: context.Context) -> Any:
+    return trace.get_current_span(given).get_span_context()
+
+
+def _extracted(headers: Headers, into: context.Context) -> Any:
+    """Return a context with what headers carry. Their names count in any case, as in HTTP: clients of NATS
+    also write `Traceparent`."""
+    if not headers:
+        return into
+    carrier = {
+        str(name).lower(): value.decode(errors="replace")
+        for name, value in headers.items()
+        if isinstance(value, bytes)  # the publish refuses others, and says why
+    }
+    try:
+        return propagate.extract(carrier, into)
+    except Exception:  # propagators are plugins, and a message that stops its reader would stop it for good
+        logger.warning("the trace context in the headers of a message cannot be read", exc_info=True)
+        return into
+
+
+def _injected(headers: Headers, given: context.Context) -> Headers:
+    """Return headers with a context instead of the one that they have."""
+    fields: dict[str, str] = {}
+    propagate.inject(fields, given)
+    replaced = {name.lower() for name in fields}
+    kept = {name: value for name, value in headers.items() if str(name).lower() not in replaced}
+    return kept | {name: value.encode() for name, value in fields.items()}
