@@ -165,15 +165,19 @@ def test_backup_killed_after_each_change_leaves_a_backup_that_restores(shared, s
     assert outcomes.count(True) >= 3
 
 
-def test_next_backup_deletes_what_an_interrupted_one_has_sent(shared, stubs, s3, url):
-    name = create(stubs)
-    publish(stubs, name, b"x")
+def test_next_backup_uses_or_deletes_what_an_interrupted_one_has_sent(shared, stubs, s3, url):
+    name = create(stubs, partitions=2)
+    publish_many(stubs, name, noise(10))
+    publish(stubs, name, b"x", partition=1)
     with held(s3, shared, "PUT", "/data/", "backup", name, "-o", url) as finish:
+        until(lambda: s3.objects(url, "data/"))
         assert finish(signal.SIGTERM) == (143, "")
-        assert s3.objects(url) == {}  # no lease makes the next one wait
-    (left,) = until(lambda: s3.objects(url))
-    back_up(shared, url, name)
-    assert left not in s3.objects(url)
+        assert s3.objects(url, "leases/") == {}  # so the next one does not wait
+    until(lambda: len(s3.objects(url)) == 2)
+    publish(stubs, name, b"y", partition=1)
+    assert back_up(shared, url, name)["sent_messages"] == 2
+    assert len(s3.objects(url, "data/")) == 2
+    assert restored(shared, url, partitions=2) == contents(stubs, name, 2)
 
 
 def test_second_backup_at_a_time_is_refused(shared, stubs, s3, url):
@@ -201,8 +205,10 @@ def test_backup_that_stood_still_loses_to_later_ones(shared, stubs, s3, url, par
             back_up(shared, url, name, "--keep", "1")
         status, said = finish()
     assert (status, "has ended first" in said) == (4, True)
-    assert (listed(url), len(s3.objects(url, "data/"))) == ([others], others)
+    assert listed(url) == [others]
     assert restored(shared, url) == contents(stubs, name)
+    back_up(shared, url, name)
+    assert len(s3.objects(url, "data/")) == others
 
 
 def test_lost_answers_and_a_busy_storage_cost_no_backup(shared, stubs, s3, url):

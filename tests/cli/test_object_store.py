@@ -12,7 +12,7 @@ from cli_support import NOBODY, cli
 from s3_server import KEY_ID, S3, SECRET, TOKEN, error
 from werkzeug.wrappers import Response
 
-from liftbridge.cli.object_backups.store import Address, Store
+from liftbridge.cli.object_backups.store import Address, Store, StoreError
 from liftbridge.tables import TableError, table
 
 URL = "s3://bucket/nothing"
@@ -39,6 +39,7 @@ def refusal(status, url=URL, **variables):
             2,
             "AWS_REGION to eu-west-1",
         ),
+        (error(400, "InvalidRequest", "Content-MD5 is required"), 2, "AWS_CHECKSUM_ALGORITHM=SHA256"),
         (error(301, "PermanentRedirect"), 2, "another region; set AWS_REGION"),
         (Response(f"<Code>Odd</Code><Message>{TOKEN}?</Message>", 400), 1, "Odd: $AWS_SESSION_TOKEN?"),
         (Response("<html>nginx</html>", 502), 5, "502 Bad Gateway; check AWS_ENDPOINT_URL"),
@@ -92,6 +93,28 @@ def test_no_traceback_of_a_program_has_a_secret(s3):
     while link is not None:
         assert TOKEN not in "".join(traceback.format_exception(link))
         link = link.__context__
+
+
+def test_storage_without_bulk_deletion_can_be_used(s3, monkeypatch):
+    s3.gate = lambda request, answer: error(403, "AccessDenied") if request.method == "POST" else answer()
+    s3.put(URL, "name", b"")
+    with pytest.raises(StoreError, match="AWS_DISABLE_BULK_DELETE=true"):
+        Store(Address.of(URL)).delete(["name"])
+    monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
+    Store(Address.of(URL)).delete(["name"])
+    assert s3.objects(URL) == {}
+
+
+def test_deletion_of_one_object_may_be_denied(s3):
+    denied = "<Error><Key>nothing/name</Key><Code>AccessDenied</Code><Message>no</Message></Error>"
+    s3.gate = lambda request, _: Response(f"<DeleteResult>{denied}</DeleteResult>")
+    with pytest.raises(StoreError, match="AccessDenied; allow that"):
+        Store(Address.of(URL)).delete(["name"])
+
+
+def test_a_proxy_is_used_and_its_password_is_not_shown(s3):
+    cli(None, "restore", URL, "--list", AWS_ENDPOINT_URL=f"http://{NOBODY}", HTTP_PROXY=s3.url)
+    assert "HTTP_PROXY" in refusal(5, HTTP_PROXY=f"http://me:hunter2@{NOBODY}")
 
 
 def test_the_missing_extra_is_named(s3, monkeypatch):

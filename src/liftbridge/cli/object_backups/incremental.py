@@ -44,38 +44,40 @@ UPLOADS = 4
 
 
 class Uploads:
-    """Writes the objects of a run, some at a time.
+    """Writes the objects of a backup, some at a time, unless they are among those `listed`.
 
     Attributes:
-        names: of all that were begun.
-        messages: how many they have.
+        messages: how many were sent.
     """
 
-    def __init__(self, store: Store, number: int, run: str, tasks: trio.Nursery) -> None:
-        self.names: list[str] = []
+    def __init__(self, store: Store, number: int, listed: Mapping[str, Listed], tasks: trio.Nursery) -> None:
         self.messages = 0
         self._store = store
-        self._run = number, run
+        self._number = number
+        self._listed = listed
         self._tasks = tasks
         self._room = trio.Semaphore(UPLOADS)
 
     async def start(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
-        """Begin to send an object. `stored` gets its name now, and its size when it is sent."""
+        """Begin to send an object. `stored` gets its name and its size when it is sent."""
         await self._room.acquire()
-        stored.name = data_name(*self._run, len(self.names) + 1)
-        self.names.append(stored.name)
-        self.messages += stored.messages
-        self._tasks.start_soon(self._send, stored, blocks)
+        self._tasks.start_soon(self._upload, stored, blocks)
 
-    async def _send(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
-        def send(name: str) -> int:
-            data = encode_messages(blocks)
-            blocks.clear()
-            self._store.put(name, data)
-            return len(data)
-
-        stored.bytes = await trio.to_thread.run_sync(send, stored.name, abandon_on_cancel=True)
+    async def _upload(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
+        stored.name, stored.bytes, sent = await trio.to_thread.run_sync(
+            self._send, blocks, abandon_on_cancel=True
+        )
+        self.messages += stored.messages if sent else 0
         self._room.release()
+
+    def _send(self, blocks: list[backup_pb2.Block]) -> tuple[str, int, bool]:
+        data = encode_messages(blocks)
+        blocks.clear()
+        name = data_name(self._number, data)
+        missing = name not in self._listed or self._listed[name].size != len(data)
+        if missing:
+            self._store.put(name, data)
+        return name, len(data), missing
 
 
 class _Cutter:

@@ -1,22 +1,23 @@
 """The objects of backups: their names and their contents.
 
-    backups/0000000007                  the manifest of backup 7
-    data/0000000007-<run>/00000001      messages of one partition, which backup 7 has sent
+    backups/0000000007          the manifest of backup 7
+    data/0000000007/<digest>    messages of one partition, which an attempt at backup 7 has sent
 
 Both have the blocks of a backup file (`cli/backup_file.py`) behind a magic of their own. A manifest has
 `StoredPartition` in place of messages, and names all objects that its backup needs. So no backup depends on
-the manifest of another one.
+the manifest of another one. The digest lets an attempt use what an interrupted one has sent.
 
 Invariants:
 - A backup exists when its manifest does. That is written last, and only if no other has its number.
 - No object is ever changed.
-- A manifest names only objects of its own run, and those that the manifest before it names.
+- A manifest names only objects with its own number, and those that the manifest before it names.
 
 Tests: tests/cli/test_object_backups.py.
 """
 
 from __future__ import annotations
 
+import hashlib
 import io
 import re
 import zlib
@@ -30,7 +31,7 @@ from liftbridge.proto import api_pb2, backup_pb2
 MANIFESTS, DATA = "backups", "data"
 _MANIFEST_MAGIC, _DATA_MAGIC = b"LBMANIFE", b"LBOBJECT"
 _MANIFEST_NAME = re.compile(rf"{MANIFESTS}/([0-9]{{10}})")
-_DATA_NAME = re.compile(rf"{DATA}/([0-9]{{10}})-[0-9a-f]{{16}}/[0-9]{{8,}}")
+_DATA_NAME = re.compile(rf"{DATA}/([0-9]{{10}})/[0-9a-f]{{32}}")
 _SUMMARY_BYTES = 4096
 
 
@@ -38,8 +39,8 @@ def manifest_name(number: int) -> str:
     return f"{MANIFESTS}/{number:010}"
 
 
-def data_name(number: int, run: str, count: int) -> str:
-    return f"{DATA}/{number:010}-{run}/{count:08}"
+def data_name(number: int, content: bytes) -> str:
+    return f"{DATA}/{number:010}/{hashlib.sha256(content).hexdigest()[:32]}"
 
 
 def backup_of(name: str) -> int | None:

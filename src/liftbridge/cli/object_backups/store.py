@@ -45,7 +45,7 @@ _PROVIDERS = {
     "s3": _Provider(
         "AWS_",
         "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-        ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+        ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"),
     ),
     "gs": _Provider("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
     "az": _Provider(
@@ -123,7 +123,8 @@ class Store:
             name: text for name, text in os.environ.items() if name.startswith(self._provider.prefix)
         }
         _check_variables(self._variables, self._provider)
-        self._endpoint = next(filter(None, map(self._variables.get, self._provider.endpoints)), "")
+        # The last one is the most specific.
+        self._endpoint = next(filter(None, map(self._variables.get, self._provider.endpoints[::-1])), "")
         self._hasty, self._patient = self._open(*_HASTY), self._open(*_PATIENT)
         self._answered = False
 
@@ -201,7 +202,7 @@ class Store:
         try:
             return call()
         except (BaseError, OSError, ValueError) as error:
-            why, status = self._cause(str(error))
+            why, status = self._cause(str(error), deleting=doing.startswith("delete"))
             kind = StoreError
             if isinstance(error, AlreadyExistsError):
                 kind = TakenError
@@ -210,12 +211,9 @@ class Store:
         # Outside of the handler, so that the error of the library is not even its context.
         raise kind(f"cannot {doing} {self}: {self._without_secrets(why)}", status)
 
-    def _cause(self, text: str) -> tuple[str, Exit]:
+    def _cause(self, text: str, *, deleting: bool) -> tuple[str, Exit]:
         """Why the library has failed with this text, and what to do."""
         provider, endpoint = self._provider, self._endpoint or "the storage"
-        code = _tag("Code", text)
-        answer = re.search(r"status code: (\d{3}[A-Za-z ]*)", text)
-        said = f"{endpoint} answers {code or (answer[1].strip() if answer else '')}"
         if _NO_CREDENTIALS.search(text):
             advice = f"set {provider.credentials}, or give this machine a role"
             profiles = "; profiles in ~/.aws are not read" if provider.prefix == "AWS_" else ""
@@ -225,31 +223,40 @@ class Store:
         if _WRONG_REGION.search(text):
             region = _tag("Region", text) or "that of the bucket"
             return f"the bucket is in another region; set AWS_REGION to {region}", Exit.USAGE
-        if code in _ADVICE:
-            return f"{said}; {_ADVICE[code][0]}", _ADVICE[code][1]
-        if code == "AccessDenied":
-            return f"{said}; allow that in the bucket's policy, or check {provider.credentials}", Exit.DENIED
-        if answer and answer[1][:3] in ("401", "403"):
-            return f"{said}; check {provider.credentials}", Exit.DENIED
-        if answer and code:
-            status = Exit.UNAVAILABLE if answer[1][0] == "5" else Exit.FAILED
-            return f"{said}: {_tag('Message', text)}", status
-        check = f"check {provider.endpoints[1 if provider.prefix == 'AWS_' else 0]}"
-        if answer:
-            return f"{said}; {check}, and whether the storage runs", Exit.UNAVAILABLE
+        if "(code: AccessDenied)" in text:  # of one object in a deletion that was answered with 200
+            return f"{endpoint} answers AccessDenied; allow that in the bucket's policy", Exit.DENIED
+        if answer := re.search(r"status code: (\d{3}[A-Za-z ]*)", text):
+            advice, status = self._refusal(text, int(answer[1][:3]))
+            if deleting and provider.prefix == "AWS_":
+                advice += ". Some storages need AWS_DISABLE_BULK_DELETE=true"
+            return f"{endpoint} answers {_tag('Code', text) or answer[1].strip()}{advice}", status
         if "InvalidCertificate" in text:
             advice = "name its authority in AWS_CA_BUNDLE or SSL_CERT_FILE"
             return f"the certificate of {endpoint} is not trusted or not for that name; {advice}", Exit.DENIED
+        check = f"check {provider.endpoints[0]}"
         if "HTTP error" in text:
             reasons = re.findall(r'message: "([^"]+)"|(TimedOut|dns error|InvalidContentType)', text)
             reason = f" ({''.join(reasons[-1])})" if reasons else ""
-            return (
-                f"{endpoint} does not answer{reason}; {check}, and whether the storage runs",
-                Exit.UNAVAILABLE,
-            )
+            proxies = "".join(f", {name}" for name in os.environ if _PROXY.fullmatch(name))
+            return f"{endpoint} does not answer{reason}; {check}{proxies}, and the network", Exit.UNAVAILABLE
         if "invalid list response" in text:
             return f"{endpoint} is no object storage; {check}", Exit.UNAVAILABLE
-        return f"{text.splitlines()[0][:300]}; check the variables {provider.prefix}*", Exit.FAILED
+        return f"{text.splitlines()[0]}; check the variables {provider.prefix}*", Exit.FAILED
+
+    def _refusal(self, text: str, status: int) -> tuple[str, Exit]:
+        """What to do about an answer with a status of HTTP. It continues a sentence."""
+        code, credentials = _tag("Code", text), self._provider.credentials
+        if code in _ADVICE:
+            return f"; {_ADVICE[code][0]}", _ADVICE[code][1]
+        if "Content-MD5" in text or "Object Lock" in text:
+            return "; a bucket with Object Lock needs AWS_CHECKSUM_ALGORITHM=SHA256", Exit.USAGE
+        if code == "AccessDenied":
+            return f"; allow that in the bucket's policy, or check {credentials}", Exit.DENIED
+        if status in (401, 403):
+            return f"; check {credentials}", Exit.DENIED
+        if code:
+            return f": {_tag('Message', text)}", Exit.UNAVAILABLE if status >= 500 else Exit.FAILED
+        return f"; check {self._provider.endpoints[0]}, and whether the storage runs", Exit.UNAVAILABLE
 
     def _without_secrets(self, text: str) -> str:
         for name, secret in self._variables.items():
@@ -258,6 +265,7 @@ class Store:
         return re.sub(r"(://\S*)\?\S*", r"\1", text)
 
 
+_PROXY = re.compile(r"(https?|all)_proxy", re.IGNORECASE)
 _NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound")
 _WRONG_REGION = re.compile(r"<Region>|PermanentRedirect|incorrectly configured region|IllegalLocation")
 _NO_CREDENTIALS = re.compile(
@@ -267,7 +275,10 @@ _ADVICE = {
     "ExpiredToken": ("get new credentials, and set AWS_SESSION_TOKEN", Exit.DENIED),
     "RequestTimeTooSkewed": ("set the clock of this machine", Exit.DENIED),
     "InvalidObjectState": ("the object is in an archive: have the storage bring it back first", Exit.FAILED),
-    "NotImplemented": ("backups need conditional writes (If-None-Match): upgrade the storage", Exit.FAILED),
+    "NotImplemented": (
+        "it may lack conditional writes (If-None-Match)",
+        Exit.FAILED,
+    ),
 }
 
 

@@ -5,7 +5,7 @@ manifest. Of two backups with the same number, the storage lets only one create 
 
 Invariants:
 - However a backup ends, those before it stay as they are, until a newer one exists.
-- A run deletes its own objects only when it knows that its manifest does not exist.
+- A run that fails deletes no messages. Another one with its number may use them.
 
 Tests: tests/cli/test_object_backups.py.
 """
@@ -15,8 +15,7 @@ from __future__ import annotations
 import argparse
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import trio
@@ -29,7 +28,7 @@ from liftbridge.cli.object_backups.incremental import IncrementalBackup, Uploads
 from liftbridge.cli.object_backups.leases import Lease
 from liftbridge.cli.object_backups.manifest import DATA, Manifest, backup_of, manifest_name
 from liftbridge.cli.object_backups.pruning import prune
-from liftbridge.cli.object_backups.store import Address, Listed, MissingError, Store, StoreError, TakenError
+from liftbridge.cli.object_backups.store import Address, MissingError, Store, TakenError
 from liftbridge.cli.output import Output, counted, note, plain
 from liftbridge.proto import backup_pb2
 
@@ -115,28 +114,33 @@ class _Run:
         self._store = store
         self._client = client
         self._full = full
-        self._listed: Mapping[str, Listed] = {}
+        self._left: list[str] = []
+        """Objects of interrupted runs."""
 
     async def make(self, names: Sequence[str], *, deletions: bool) -> CommandError | None:
         """Send the objects and the manifest. Returns what `Backup.fault` does."""
         store, summary = self._store, self.summary
         base = await _blocking(self._base)
         await self._check_base(base, names)
-        self._listed = await _blocking(store.list, DATA)
-        lost = sum(each.name not in self._listed for each in base.objects())
+        listed = await _blocking(store.list, DATA)
+        lost = sum(each.name not in listed for each in base.objects())
         if lost:
             note(
                 f"{store} has lost {counted(lost, 'object')} of backup {base.summary.number}; this backup "
                 "sends again what the streams still have. Check the lifecycle rules of the bucket"
             )
         async with trio.open_nursery() as tasks:
-            uploads = Uploads(store, summary.number, summary.run, tasks)
-            backup = IncrementalBackup(self._client, names, base, {} if self._full else self._listed, uploads)
+            uploads = Uploads(store, summary.number, listed, tasks)
+            backup = IncrementalBackup(self._client, names, base, {} if self._full else listed, uploads)
             await backup.run()
         fault = backup.fault(deletions=deletions)
         self.messages, self.saved = uploads.messages, backup.saved
         self._summarize(backup.manifest, complete=fault is None)
-        await _blocking(self._commit, backup.manifest, uploads.names)
+        await _blocking(self._commit, backup.manifest)
+        # Attempts at this backup and at the one before it have lost by now.
+        named = {each.name for manifest in (base, backup.manifest) for each in manifest.objects()}
+        decided = base.summary.number, summary.number
+        self._left = [name for name in listed if backup_of(name) in decided and name not in named]
         return fault
 
     def _base(self) -> Manifest:
@@ -181,17 +185,17 @@ class _Run:
                 summary.bytes += each.bytes
                 summary.new_bytes += each.bytes if backup_of(each.name) == summary.number else 0
 
-    def _commit(self, manifest: Manifest, sent: Sequence[str]) -> None:
+    def _commit(self, manifest: Manifest) -> None:
         """Create the manifest. Raises CommandError if another backup was faster."""
         store, number = self._store, self.summary.number
         if max(manifests.numbers(store), default=0) >= number:
-            raise self._overtaken(sent)
+            raise self._overtaken()
         try:
             store.put(manifest_name(number), manifest.encoded(), new=True)
         except TakenError:
             # The library repeats a request whose answer was lost, so the manifest may be this one.
             if manifests.summary(store, number).run != self.summary.run:
-                raise self._overtaken(sent) from None
+                raise self._overtaken() from None
         if max(manifests.numbers(store), default=0) > number and not self._has_successor():
             # The number was free only because `--keep` has deleted its manifest, and these objects with it.
             store.delete([manifest_name(number)])
@@ -203,9 +207,7 @@ class _Run:
         except MissingError:
             return False
 
-    def _overtaken(self, sent: Sequence[str] = ()) -> CommandError:
-        with suppress(StoreError):  # `--keep` deletes them, too
-            self._store.delete(sent)
+    def _overtaken(self) -> CommandError:
         text = f"another backup to {self._store} has ended first, and this one is dropped; run it again"
         return CommandError(text, Exit.EXISTS)
 
@@ -215,9 +217,7 @@ class _Run:
         try:
             if keep is not None:
                 return prune(store, lease, keep)
-            # These were listed before this run had sent anything.
-            left = [name for name in self._listed if backup_of(name) == number]
-            store.delete(left + [name for name, each in lease.others().items() if each.expired])
+            store.delete(self._left + [name for name, each in lease.others().items() if each.expired])
         except CommandError as error:
             if keep is not None:
                 text = f"{store}#{number} is made, but --keep has failed: {error}"
