@@ -21,7 +21,7 @@ from harness import Server
 import liftbridge.client as lc
 from liftbridge.client import sync, sync_loop
 
-CLASSES = ["Client", "Cluster", "Publisher", "PublishFuture", "Subscription", "Consumer"]
+CLASSES = ["Client", "Cluster", "Publisher", "PublishFuture", "Subscription", "Consumer", "Queue", "Job"]
 # What the client's own tasks and the command line call.
 INTERNAL = {
     "Client": {"partition_watch"},

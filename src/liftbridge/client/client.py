@@ -40,6 +40,8 @@ from liftbridge.client.partition_watch import FirstPartition, PartitionWatch
 from liftbridge.client.partitioners import Partitioner
 from liftbridge.client.publish_call import choose_partition, publish_one, refusal_of
 from liftbridge.client.publishing import Publisher
+from liftbridge.client.queues.delays import DeliverAt, delayed
+from liftbridge.client.queues.methods import QueueMethods
 from liftbridge.client.routing import CURSORS, Router, open_router
 from liftbridge.client.stream_subjects import put_subjects, several_subjects, subjects_of
 from liftbridge.client.subscription import OnGap, Subscription, Wanted, leader_info
@@ -66,7 +68,7 @@ from liftbridge.stream_settings import SETTINGS
 CREATED = "liftbridge-stream-created"
 
 
-class Client(TableCall):
+class Client(TableCall, QueueMethods):
     """A client; made by `connect`. Every method may be used by many tasks at a time.
 
     Every call ends by its `timeout` in seconds, `Options.timeout` if there is none. All raise
@@ -288,6 +290,7 @@ class Client(TableCall):
         correlation_id: str = "",
         timeout: float | None = None,
         at_least_once: bool = False,
+        deliver_at: DeliverAt | None = None,
     ) -> Ack | None:
         """Publish a message and wait for its ack.
 
@@ -304,6 +307,8 @@ class Client(TableCall):
                 `Options.ack_timeout`, for up to `Options.retry_timeout` in all. It is stored once.
             at_least_once: servers of earlier versions may store a message twice if it is sent again. Do so
                 when no ack came, for up to `Options.retry_timeout` in all.
+            deliver_at: the workers of queues get it at this time, or after this `timedelta`. Subscribers get
+                it at once.
 
         Returns:
             The ack; None with `AckPolicy.NONE`.
@@ -317,6 +322,8 @@ class Client(TableCall):
             MessageTooLargeError: the server refuses it for its size.
             PublishError: it was not stored for another reason.
         """
+        if deliver_at is not None:
+            headers = delayed(deliver_at, headers)
         chosen = await choose_partition(self._router, stream, key, value, partition, partitioner)
         try:
             request = api_pb2.PublishRequest(

@@ -59,8 +59,9 @@ _READ_SIZE = 256 * 1024
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
+WORK = "/liftbridge.queue.Queue/Work"
 # Calls that last until the client ends them.
-_LASTING = ("Subscribe", "PublishAsync")
+_LASTING = ("Subscribe", "PublishAsync", WORK)
 _CHUNK = 256 * 1024  # of one call at a time, so that calls take turns
 _TAKE = 64 * 1024  # messages a reader gets at once
 _TAKE_IN_TURN = 32 * 1024  # bytes that `Call.on_messages` gets; more is worth waking a task
@@ -395,6 +396,8 @@ class Connection:
         self._window_owed = 0
         self._out: list[bytes] = []
         self._out_size = 0
+        self._sent_size = 0
+        self._sent = Wakeup()
         self._wake = anyio.Event()
         self._settled = anyio.Event()
         self._slot = Wakeup()
@@ -458,6 +461,7 @@ class Connection:
             call.end(UnavailableError(StatusCode.UNAVAILABLE, self.lost, may_have_run=True))
         self._settled.set()
         self._slot.wake()
+        self._sent.wake()
         self._scope.cancel()
 
     def is_silent_since(self, time: float) -> bool:
@@ -683,9 +687,17 @@ class Connection:
         """How many bytes of DATA may be written now: the lesser of window and buffer."""
         return min(self.send_window, self.options.write_buffer - self._out_size)
 
+    async def flushed(self) -> None:
+        """Wait until the socket has what was written so far, or the connection is lost."""
+        wanted = self._sent_size + self._out_size
+        while self._sent_size < wanted and self.lost is None:
+            await self._sent.wait()
+
     def _note_sent(self, size: int) -> None:
         """The writer has sent so many bytes."""
         self._out_size -= size
+        self._sent_size += size
+        self._sent.wake()
         self._wake_senders()
 
     def _wake_senders(self) -> None:

@@ -25,6 +25,7 @@ __all__ = [
     "DeadlineExceededError",
     "IncorrectOffsetError",
     "InvalidArgumentError",
+    "JobLostError",
     "LiftbridgeError",
     "LogTruncatedError",
     "MessageTooLargeError",
@@ -265,6 +266,10 @@ class LogTruncatedError(LiftbridgeError):
 
 class ConsumerReplacedError(LiftbridgeError):
     """Another member of the consumer group reads this partition now."""
+
+
+class JobLostError(LiftbridgeError):
+    """The worker does not hold the job any more: its lease has ended, or the queue was purged."""
 
 
 _CLASSES: dict[StatusCode, type[RpcError]] = {

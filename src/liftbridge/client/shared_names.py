@@ -21,6 +21,7 @@ from liftbridge.client.cluster_groups import (
     ResetPosition,
     ResetTarget,
 )
+from liftbridge.client.cluster_queues import OpenJob, QueueDescription, QueuePartition, RetriedJobs
 from liftbridge.client.cluster_readers import OpenSubscription, StreamReaders
 from liftbridge.client.cluster_streams import (
     PartitionContents,
@@ -30,6 +31,7 @@ from liftbridge.client.cluster_streams import (
 )
 from liftbridge.client.options import Options
 from liftbridge.client.partitioners import Partitioner, RoundRobin, by_key, partition_of_key
+from liftbridge.client.queues.delays import delayed
 from liftbridge.client.tls import tls_context
 from liftbridge.client.tracing import process_span
 from liftbridge.client.values import (
@@ -88,6 +90,11 @@ __all__ = [
     "ElectedLeader",
     "StreamCursor",
     "StreamExport",
+    "delayed",
+    "QueueDescription",
+    "QueuePartition",
+    "OpenJob",
+    "RetriedJobs",
     "ConsumerGroup",
     "ConsumerGroups",
     "ConsumerMember",

@@ -77,7 +77,7 @@ if TYPE_CHECKING:
 
 _LEADER_ATTEMPTS = 5
 _STEADY = 5.0  # seconds of a live subscription after which a fault counts as a new one
-_RENEWAL = 30.0  # seconds for an agent that writes a new token when the old one has expired already
+RENEWAL = 30.0  # seconds for an agent that writes a new token when the old one has expired already
 TRANSIENT = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
 """Statuses after which the same call may succeed."""
 _PASSING = (
@@ -87,7 +87,7 @@ _PASSING = (
     StatusCode.RESOURCE_EXHAUSTED,  # the server has no room for the call now
 )
 _TELL_GAPS = {"liftbridge-gaps": "1"}
-_LED_ELSEWHERE = "Server not partition leader"  # how the text begins when another server leads
+LED_ELSEWHERE = "Server not partition leader"  # how the text begins when another server leads
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -571,7 +571,7 @@ class Subscription:
         self._continue_at_last()
         pauses, reason = self._faulty, fault
         assert pauses is not None
-        renewed_by = anyio.current_time() + _RENEWAL
+        renewed_by = anyio.current_time() + RENEWAL
         at_once, self._at_once = self._at_once, False
         if not at_once and not await pauses.wait():  # it came up, delivered nothing and broke again
             self.close()
@@ -631,7 +631,7 @@ class Subscription:
 def _tells_pause(error: RpcError) -> bool:
     """Whether a subscription ended because its partition was paused. Some released servers use the same
     status when leadership moves, and only the text differs."""
-    return error.code is StatusCode.FAILED_PRECONDITION and not error.message.startswith(_LED_ELSEWHERE)
+    return error.code is StatusCode.FAILED_PRECONDITION and not error.message.startswith(LED_ELSEWHERE)
 
 
 def _check_handshake(first: list[bytes]) -> None:

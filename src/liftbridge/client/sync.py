@@ -14,6 +14,7 @@ The async client does the work, in a thread of its own (`sync_loop`). `sync_clie
 
 from liftbridge.client.errors import *  # noqa: F403
 from liftbridge.client.errors import __all__ as _errors
+from liftbridge.client.queues.sync import Job, Queue
 from liftbridge.client.shared_names import *  # noqa: F403
 from liftbridge.client.shared_names import __all__ as _shared
 from liftbridge.client.sync_client import (
@@ -33,6 +34,8 @@ __all__ = [
     "PublishFuture",
     "Subscription",
     "Consumer",
+    "Queue",
+    "Job",
     "Cluster",
     *_shared,
     *_errors,

@@ -18,15 +18,18 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
 from itertools import islice
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar
 
 from liftbridge.client import client, cluster, groups, publish_future, publishing, subscription
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
+from liftbridge.client.queues import sync as queues
+from liftbridge.client.queues.sync import Handler
 from liftbridge.client.sync_loop import EventLoop, Held
 from liftbridge.client.tracing import receiving
 from liftbridge.client.values import Ack, Message, Outgoing, Progress
 
 A = TypeVar("A")
+A_co = TypeVar("A_co", covariant=True)
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
@@ -34,10 +37,10 @@ T = TypeVar("T")
 _CHUNK = 1000  # messages of `send_batch` that go to the event loop at a time
 
 
-class _Facade(Generic[A]):
+class _Facade(Generic[A_co]):
     """An object of the async client, and the loop that it lives in."""
 
-    def __init__(self, loop: EventLoop, original: A) -> None:
+    def __init__(self, loop: EventLoop, original: A_co) -> None:
         self._loop = loop
         self._original = original
 
@@ -339,6 +342,9 @@ class Cluster(_Facade[cluster.Cluster]):
     reset_group = _blocking(cluster.Cluster.reset_group)
     delete_group = _blocking(cluster.Cluster.delete_group)
     readers = _blocking(cluster.Cluster.readers)
+    queues = _blocking(cluster.Cluster.queues)
+    retry_dead_jobs = _blocking(cluster.Cluster.retry_dead_jobs)
+    purge_queue = _blocking(cluster.Cluster.purge_queue)
     begin_restore = _blocking(cluster.Cluster.begin_restore)
     export_stream = _blocking(cluster.Cluster.export_stream)
     restore_messages = _blocking(cluster.Cluster.restore_messages)
@@ -391,9 +397,42 @@ class Client(_Facade[client.Client]):
     consumer = _making(
         client.Client.consumer, lambda loop, block: _Block(loop, block, Consumer), "Block[Consumer]"
     )
+    queue = _making(client.Client.queue, queues.Queue, "Queue")
     table = _blocking(client.Client.table)
     set_cursor = _blocking(client.Client.set_cursor)
     fetch_cursor = _blocking(client.Client.fetch_cursor)
+
+    def work(
+        self,
+        stream: str,
+        handler: Handler,
+        *,
+        group: str,
+        concurrency: int = 1,
+        grace: float = 25.0,
+        max_deliver: int | None = None,
+        retry_delay: float | None = None,
+        max_retry_delay: float | None = None,
+        lease: float = 10.0,
+        reserve: int = 1000,
+        start: Literal["earliest", "new"] = "earliest",
+    ) -> None:
+        """Call a handler for each job that this worker gets, as `liftbridge.client.Client.work` does.
+
+        With a `concurrency` of 1 the handler runs in this thread, and Ctrl-C interrupts it. With more, it
+        runs in so many threads.
+        """
+        jobs = self.queue(
+            stream,
+            group=group,
+            max_deliver=max_deliver,
+            retry_delay=retry_delay,
+            max_retry_delay=max_retry_delay,
+            lease=lease,
+            reserve=reserve,
+            start=start,
+        )
+        queues.Working(jobs, handler, concurrency, grace).run(self._original._router.tasks)
 
 
 def _connecting(

@@ -1,0 +1,100 @@
+"""Extends the leases of a worker while its calls cannot.
+
+A handler that calls `time.sleep` or a synchronous library stops the event loop, and with it the calls. Its
+job would go to a second worker. So a thread looks at when each leader has last heard of the worker. If that
+is too long ago and jobs are started, it tells the leader over a connection of its own. This also covers a
+call whose connection is dead without a sign. While the calls work, the thread only sleeps.
+
+Invariant: the thread changes no holdings. The calls learn which jobs are lost.
+
+Tests: tests/client/test_client_queue_faults.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Mapping
+from time import monotonic
+
+import anyio
+
+from liftbridge.client.errors import LiftbridgeError
+from liftbridge.client.queues.calls import WorkCall
+from liftbridge.client.routing import Router
+from liftbridge.proto import queue_pb2
+
+logger = logging.getLogger("liftbridge.client")
+
+_EXTEND = "/liftbridge.queue.Queue/Extend"
+_LOOK = 0.1  # seconds between two looks at the calls
+_SILENT = 0.4  # of the time for which a leader keeps the reserve: then the thread takes over
+_PAUSE = 0.25  # of that time, between two extensions
+_TIMEOUT = 1.5  # seconds for an extension at first; a frozen server must not take the time of its successor
+_LONGEST_TIMEOUT = 6.0
+
+
+class Leases:
+    """The thread of a worker. The event loop adds to `calls` while it runs."""
+
+    def __init__(self, router: Router, calls: Mapping[int, WorkCall], worker: str) -> None:
+        self._router = router
+        self._calls = calls
+        self._stopping = threading.Event()
+        self._extending: set[WorkCall] = set()
+        self._thread = threading.Thread(target=self._run, name=f"leases of {worker}", daemon=True)
+        self._thread.start()
+
+    async def stop(self) -> None:
+        self._stopping.set()
+        await anyio.to_thread.run_sync(self._thread.join)
+
+    # In the thread.
+
+    def _run(self) -> None:
+        while not self._stopping.wait(_LOOK):
+            if self._neglected():
+                anyio.run(self._stand_in, backend="asyncio")
+
+    def _neglected(self) -> list[WorkCall]:
+        return [call for call in list(self._calls.values()) if _is_neglected(call)]
+
+    async def _stand_in(self) -> None:
+        """Extend leases until the calls do so again, or the thread is to end."""
+        self._extending.clear()
+        async with self._router.another() as router, anyio.create_task_group() as tasks:
+            while not self._stopping.is_set() and (neglected := self._neglected()):
+                for call in set(neglected) - self._extending:
+                    self._extending.add(call)
+                    tasks.start_soon(self._keep, router, call)
+                await anyio.sleep(_LOOK)
+            tasks.cancel_scope.cancel()
+
+    async def _keep(self, router: Router, call: WorkCall) -> None:
+        holdings, opening, timeout = call.holdings, call.opening, _TIMEOUT
+        while _is_neglected(call):
+            request = queue_pb2.ExtendRequest(
+                stream=opening.stream,
+                partition=opening.partition,
+                group=opening.group,
+                worker=opening.worker,
+                lease_ms=opening.lease_ms,
+                working=holdings.working(),
+            )
+            try:
+                await router.call_leader(
+                    _EXTEND, request.SerializeToString(), opening.stream, opening.partition, timeout
+                )
+            except LiftbridgeError as error:
+                logger.info("the lease in %s could not be extended: %s", holdings, error)
+                router.forget(opening.stream)
+                timeout = min(timeout * 1.25, _LONGEST_TIMEOUT)
+                await anyio.sleep(_LOOK)
+            else:
+                await anyio.sleep(holdings.reserve_seconds * _PAUSE)
+        self._extending.discard(call)
+
+
+def _is_neglected(call: WorkCall) -> bool:
+    holdings = call.holdings
+    return bool(holdings.started) and monotonic() > holdings.heard_at + _SILENT * holdings.reserve_seconds

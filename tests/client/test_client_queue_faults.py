@@ -1,0 +1,146 @@
+"""Workers while connections break, servers fail and tokens change."""
+
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from harness import Server, freeze
+from queue_support import GROUP, counted, filled
+from relay import Relay
+from secured import MODEL, Files
+from servers import Servers, until
+from test_client_renewal import RULES, issue, revoke, write
+
+import liftbridge.client as lc
+from liftbridge.client import sync
+
+CURSORS = {"cursors.stream.partitions": 1}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("queues"), CURSORS) as running:
+        yield running
+
+
+@pytest.fixture
+def plain(server):
+    with sync.connect(server.address) as connected:
+        yield connected
+
+
+@pytest.fixture
+def relay(server):
+    with Relay(server.address) as running:
+        yield running
+
+
+def test_result_whose_confirmation_is_lost_is_told_again(plain, relay):
+    name = filled(plain, 2)
+    with sync.connect(relay.address) as client, client.queue(name, group=GROUP) as jobs:
+        first, second = next(jobs), next(jobs)
+        relay.lose_answers()
+        with ThreadPoolExecutor() as pool:
+            confirming = pool.submit(first.done)
+            counted(plain, name, done=1)
+            relay.cut()
+            confirming.result()
+        second.done()
+    assert counted(plain, name, done=2).redeliveries == 0
+
+
+def test_job_stays_with_a_worker_whose_connection_is_dead_without_a_sign(plain, relay):
+    name = filled(plain, 1)
+    with sync.connect(relay.address, options=lc.Options(timeout=3)) as client:
+        with client.queue(name, group=GROUP, lease=2) as jobs:
+            job = next(jobs)
+            counted(plain, name, in_progress=1)
+            relay.forget()
+            job.done()
+    assert counted(plain, name, done=1).redeliveries == 0
+
+
+def test_worker_that_was_away_for_its_lease_has_lost_its_job_and_goes_on(plain, relay):
+    name = filled(plain, 1)
+    with sync.connect(relay.address) as client:
+        with client.queue(name, group=GROUP, lease=1, retry_delay=0.01) as jobs:
+            job = next(jobs)
+            counted(plain, name, in_progress=1)
+            relay.cut(refuse=True)
+            with plain.queue(name, group=GROUP) as others:
+                taken = next(others)
+                relay.admit()
+                with pytest.raises(lc.JobLostError):
+                    job.done()
+                taken.done()
+            plain.publish(name, b"later")
+            assert next(jobs).value == b"later"
+
+
+def test_results_do_not_reach_a_new_stream_of_the_same_name(plain, relay):
+    name = filled(plain, 1)
+    with sync.connect(relay.address) as client, client.queue(name, group=GROUP) as jobs:
+        job = next(jobs)
+        relay.cut(refuse=True)
+        plain.delete_stream(name)
+        filled(plain, 1, name=name)
+        relay.admit()
+        with pytest.raises(lc.StreamDeletedError):
+            job.done()
+    assert plain.cluster.queues(name) == []
+
+
+def test_worker_waits_for_a_server_that_restarts(server):
+    with sync.connect(server.address) as client:
+        name = filled(client, 3)
+        with client.queue(name, group=GROUP) as jobs:
+            next(jobs).done()
+            running = next(jobs)
+            server.kill()
+            server.start()
+            running.done()
+            assert next(jobs).offset == 2
+
+
+def test_job_stays_with_its_worker_when_the_leader_is_frozen(tmp_path):
+    with Servers(tmp_path, 3, CURSORS) as servers:
+        with sync.connect(*(each.address for each in servers.all)) as client:
+            name = filled(client, 2, replication_factor=3)
+            until(lambda: len(client.stream("__cursors").partitions[0].isr) == 3)
+        leader = servers.leader_of(name)
+        with sync.connect(leader.address) as client, client.queue(name, group=GROUP) as jobs:
+            job = next(jobs)
+            freeze(leader.pid)
+            try:
+                job.done()
+                following = next(jobs)
+                assert (following.offset, following.delivery) == (1, 1)
+            finally:
+                os.kill(leader.pid, signal.SIGCONT)
+
+
+def test_worker_continues_with_a_renewed_token_and_ends_without_its_right(tmp_path):
+    files, path = Files(tmp_path), tmp_path / "token"
+    files.put("model.conf", MODEL.replace("r.obj == p.obj", "keyMatch(r.obj, p.obj)"))
+    files.write_policy(*RULES, "p, joe, allowed, SetCursor")
+    files.add_token("nobody")
+    config = files.config(**{"tls.client.authz.tokens": str(files.tokens)}, **CURSORS)
+    with Server(tmp_path / "server", config | {"tls.client.auth.enabled": False}) as server:
+        write(path, issue(files, server))
+        with sync.connect(server.address, tls=lc.tls_context(ca=tmp_path / "ca.pem"), token=path) as client:
+            with client.queue(filled(client, 2, name="allowed"), group=GROUP) as jobs:
+                job = next(jobs)
+                second = issue(files, server)
+                revoke(files, server, keep=second)
+                write(path, second)
+                job.done()
+                assert next(jobs).offset == 1
+            with pytest.raises(lc.PermissionDeniedError, match="SetCursor"):
+                client.work(filled(client), print, group=GROUP)
+
+
+def test_queue_without_cursors_is_refused_with_the_reason(tmp_path):
+    with Server(tmp_path) as server, sync.connect(server.address) as client:
+        with pytest.raises(lc.RpcError, match=r"cursors\.stream\.partitions"):
+            client.work(filled(client), print, group=GROUP)

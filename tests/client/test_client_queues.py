@@ -1,0 +1,358 @@
+"""Workers of both clients on one real server."""
+
+import asyncio
+import threading
+import time
+from datetime import datetime, timedelta, timezone
+
+import anyio
+import pytest
+from calls import TIMEOUT, fresh
+from client_support import both_backends, in_thread, run, take
+from cluster import Cluster
+from harness import Server
+from queue_support import GROUP, counted, filled, with_jobs_in_each_state
+
+import liftbridge.client as lc
+from liftbridge.client import sync
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("queues"), {"cursors.stream.partitions": 1}) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def plain(server):
+    with sync.connect(server.address) as connected:
+        yield connected
+
+
+def working(backend, server, name, handler, meanwhile, options=None, **settings):
+    """Run a worker while a function of the test blocks, then cancel it."""
+
+    async def scenario():
+        async with lc.connect(server.address, options=options) as client, anyio.create_task_group() as tasks:
+            tasks.start_soon(lambda: client.work(name, handler, group=GROUP, **settings))
+            found = await in_thread(meanwhile)
+            tasks.cancel_scope.cancel()
+        return found
+
+    return run(backend, scenario)
+
+
+def letters(plain, name):
+    with plain.subscribe(f"{name}.dead", start="earliest", stop="latest") as messages:
+        return list(messages)
+
+
+@both_backends
+def test_each_job_is_done_once_in_the_order_of_its_partition(server, plain, backend):
+    name, seen = filled(plain, 3000, partitions=3), []
+
+    async def handler(job):
+        seen.append((job.partition, job.offset))
+
+    queue = working(backend, server, name, handler, lambda: counted(plain, name, done=3000))
+    assert sorted(seen, key=lambda each: each[0]) == [(p, o) for p in range(3) for o in range(1000)]
+    assert (queue.deliveries, queue.deliveries_per_job, len(queue.workers)) == (3000, 1.0, 1)
+
+
+@both_backends
+def test_concurrency_is_used_and_kept(server, plain, backend):
+    name = filled(plain, 30, partitions=3)
+
+    async def handler(job):
+        await anyio.sleep_forever()
+
+    working(
+        backend, server, name, handler, lambda: counted(plain, name, in_progress=7), concurrency=7, grace=0
+    )
+    assert counted(plain, name, workers=(), waiting=30).redeliveries == 0
+
+
+@both_backends
+def test_failing_job_comes_again_and_dies_with_its_reason(server, plain, backend, caplog):
+    name, seen = filled(plain, 3), []
+
+    async def handler(job):
+        seen.append((job.value, job.delivery))
+        if job.value == b"1":
+            raise KeyError("to")
+        if job.value == b"2":
+            await job.reject("no address")
+
+    def all_ended():
+        counted(plain, name, done=1, dead=2)
+
+    working(backend, server, name, handler, all_ended, max_deliver=3, retry_delay=0.01)
+    assert sorted(seen) == [(b"0", 1), (b"1", 1), (b"1", 2), (b"1", 3), (b"2", 1)]
+    reasons = {each.value: each.headers["Liftbridge-Dead-Reason"] for each in letters(plain, name)}
+    assert reasons == {b"1": b"KeyError: 'to'", b"2": b"no address"}
+    assert f"job 1 of partition 0 of stream '{name}' has failed in delivery 3" in caplog.text
+
+
+def test_cancelled_task_in_a_handler_is_a_failure_of_its_job(server, plain):
+    name = filled(plain, 2)
+
+    async def handler(job):
+        if job.value == b"0":
+            task = asyncio.ensure_future(asyncio.sleep(60))
+            task.cancel()
+            await task
+
+    working("asyncio", server, name, handler, lambda: counted(plain, name, done=1, dead=1), max_deliver=1)
+
+
+@both_backends
+def test_own_loop_gives_each_job_one_result(server, plain, backend):
+    name = filled(plain)
+
+    async def scenario():
+        async with lc.connect(server.address) as client, client.queue(name, group=GROUP) as jobs:
+            ack = await client.publish(name, b"v", key=b"k", headers={"h": b"1"})
+            job = await anext(jobs)
+            assert (job.value, job.key, job.headers["h"], job.subject) == (b"v", b"k", b"1", name)
+            assert (job.stream, job.offset, job.timestamp) == (name, 0, ack.reception_timestamp)
+            with pytest.raises(TypeError, match="after="):
+                await job.retry(5)
+            await job.retry(after=0)
+            again = await anext(jobs)
+            await again.done()
+            assert (await client.cluster.queues(name))[0].done == 1
+            await again.done()
+            with pytest.raises(ValueError, match="'done' already"):
+                await again.reject()
+            jobs.stop()
+            return again.delivery, [job async for job in jobs]
+
+    assert run(backend, scenario) == (2, [])
+
+
+@pytest.mark.parametrize(("error", "delivery"), [(KeyboardInterrupt, 1), (OSError, 2)])
+def test_only_an_exception_counts_for_the_jobs_of_a_block(plain, error, delivery):
+    name = filled(plain, 1)
+    with pytest.raises(error), plain.queue(name, group=GROUP, retry_delay=0.01) as jobs:
+        left = next(jobs)
+        raise error
+    with pytest.raises((lc.ClientClosedError, ValueError)):
+        left.done()
+    with plain.queue(name, group=GROUP) as jobs:
+        assert next(jobs).delivery == delivery
+
+
+def test_delayed_job_holds_up_no_other(plain):
+    name = filled(plain)
+    soon = datetime.now(timezone.utc) + timedelta(seconds=0.3)
+    plain.publish(name, b"tomorrow", deliver_at=timedelta(days=1))
+    plain.publish(name, b"soon", deliver_at=soon, headers={"kept": b"1"})
+    plain.publish(name, b"past", deliver_at=datetime(1960, 1, 1, tzinfo=timezone.utc))
+    with plain.queue(name, group=GROUP) as jobs:
+        got = {job.value: (job, datetime.now(timezone.utc)) for job in (next(jobs), next(jobs))}
+        assert got.keys() == {b"past", b"soon"}
+        assert got[b"soon"][1] >= soon
+        assert got[b"soon"][0].headers["kept"] == b"1"
+        counted(plain, name, delayed=1, in_progress=2)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "error", "text"),
+    [
+        (datetime(2030, 1, 1), ValueError, "no time zone"),
+        (datetime(9999, 1, 1, tzinfo=timezone.utc), ValueError, "2262"),
+        (timedelta(days=4000), ValueError, "3650 days"),
+        (60, TypeError, "timedelta"),
+    ],
+)
+def test_wrong_delay_is_refused(plain, wrong, error, text):
+    with pytest.raises(error, match=text):
+        plain.publish("any", b"", deliver_at=wrong)
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"concurrency": 0}, {"lease": 0.1}, {"max_deliver": 0}, {"grace": float("nan")}, {"start": 3}]
+)
+def test_wrong_setting_is_refused(plain, wrong):
+    with pytest.raises(ValueError, match=next(iter(wrong))):
+        plain.work("any", print, group=GROUP, **wrong)
+
+
+def test_new_queue_may_leave_out_stored_messages(plain):
+    name = filled(plain, 4, partitions=2)
+    with plain.queue(name, group=GROUP, start="new") as jobs:
+        plain.publish(name, b"new", partition=1)
+        assert next(jobs).value == b"new"
+
+
+@both_backends
+def test_slow_job_after_fast_ones_leaves_the_rest_to_others(server, plain, backend):
+    name, stuck = filled(plain, 400), threading.Event()
+
+    async def handler(job):
+        if job.offset == 200:
+            stuck.set()
+            await anyio.sleep_forever()
+
+    def other_worker():
+        assert stuck.wait(TIMEOUT)
+        with plain.queue(name, group=GROUP) as jobs:
+            return {(job.offset, job.delivery) for job in (next(jobs) for _ in range(199))}
+
+    found = working(backend, server, name, handler, other_worker, grace=0)
+    assert found == {(offset, 1) for offset in range(201, 400)}
+
+
+@both_backends
+def test_cancellation_lets_the_running_job_finish(server, plain, backend):
+    name = filled(plain, 5)
+
+    async def scenario():
+        async def handler(job):
+            tasks.cancel_scope.cancel()
+            await anyio.sleep(0.2)
+
+        async with lc.connect(server.address) as client, anyio.create_task_group() as tasks:
+            await client.work(name, handler, group=GROUP)
+
+    run(backend, scenario)
+    (queue,) = plain.cluster.queues(name)
+    assert (queue.done, queue.waiting, queue.in_progress, queue.workers) == (1, 4, 0, ())
+
+
+def test_cancel_of_an_asyncio_task_lets_the_running_job_finish(server, plain):
+    name = filled(plain, 5)
+
+    async def scenario():
+        async def handler(job):
+            task.cancel()
+            await asyncio.sleep(0.2)
+
+        async with lc.connect(server.address) as client:
+            task = asyncio.ensure_future(client.work(name, handler, group=GROUP))
+            await asyncio.wait([task])
+            assert task.cancelled()
+
+    run("asyncio", scenario)
+    assert plain.cluster.queues(name)[0].done == 1
+
+
+@both_backends
+def test_job_that_blocks_the_event_loop_beyond_its_lease_runs_once(server, plain, backend):
+    name, seen = filled(plain, 100), []
+
+    async def handler(job):
+        seen.append(job.offset)
+        if job.offset == 50:  # the server has not been told of its start
+            time.sleep(3)
+
+    queue = working(backend, server, name, handler, lambda: counted(plain, name, done=100), lease=1)
+    assert (sorted(seen), queue.redeliveries) == (list(range(100)), 0)
+
+
+def test_added_partition_is_found(server, plain):
+    name = filled(plain, 1)
+
+    async def handler(job):
+        pass
+
+    def grow():
+        counted(plain, name, done=1)
+        plain.cluster.add_partitions(name, 2)
+        plain.publish(name, b"", partition=1)
+        counted(plain, name, done=2)
+
+    working("trio", server, name, handler, grow, lc.Options(metadata_interval=0.1))
+
+
+def test_purged_job_is_lost(plain):
+    name = filled(plain, 1)
+    with plain.queue(name, group=GROUP) as jobs:
+        job = next(jobs)
+        counted(plain, name, in_progress=1)
+        assert plain.cluster.purge_queue(name, GROUP) == 1
+        with pytest.raises(lc.JobLostError, match="purged"):
+            job.done()
+        assert job.lost
+
+
+@pytest.mark.parametrize("deleted", ["stream", "queue"])
+@pytest.mark.parametrize("concurrency", [1, 3])
+def test_deletion_ends_the_worker(plain, deleted, concurrency):
+    name = filled(plain, 1, partitions=2)
+
+    def handler(job):
+        if deleted == "stream":
+            plain.delete_stream(name)
+        else:
+            plain.cluster.purge_queue(name, GROUP, "queue")
+
+    with pytest.raises(lc.NotFoundError):
+        plain.work(name, handler, group=GROUP, concurrency=concurrency)
+    assert [queue for queue in plain.cluster.queues() if queue.stream == name] == []
+
+
+def test_dead_jobs_are_retried_and_purged(plain):
+    name = with_jobs_in_each_state(plain)
+    (partition,) = counted(plain, name).partitions
+    assert [(job.offset, job.deliveries) for job in partition.open_jobs] == [(2, 1)]
+    assert plain.cluster.retry_dead_jobs(name, GROUP) == lc.RetriedJobs(1, 0, 0)
+    assert plain.cluster.purge_queue(name, GROUP, "dead") == 0
+    assert plain.cluster.purge_queue(name, GROUP) == 4
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_synchronous_handlers_run_in_the_caller_or_in_threads(plain, concurrency):
+    name, threads, together = filled(plain, concurrency), set(), threading.Barrier(concurrency)
+
+    def handler(job):
+        threads.add(threading.current_thread())
+        together.wait(TIMEOUT)
+        raise SystemExit(3)
+
+    with pytest.raises(SystemExit):
+        plain.work(name, handler, group=GROUP, concurrency=concurrency, retry_delay=60)
+    assert (len(threads), threading.current_thread() in threads) == (concurrency, concurrency == 1)
+    counted(plain, name, delayed=concurrency)
+
+
+def test_synchronous_client_confirms_no_job_of_an_async_handler(plain):
+    name = filled(plain, 1)
+
+    async def handler(job):
+        pass
+
+    for wrong in (handler, lambda job: handler(job)):
+        with pytest.raises(TypeError, match="`async`"):
+            plain.work(name, wrong, group=GROUP)
+    counted(plain, name, waiting=1, done=0)
+
+
+def test_missing_stream_and_wrong_group_are_errors(plain):
+    with pytest.raises(lc.NotFoundError, match="no stream"):
+        plain.work(fresh(), print, group=GROUP)
+    with pytest.raises(lc.InvalidArgumentError, match="group"):
+        plain.work(filled(plain), print, group="")
+
+
+@both_backends
+def test_cancelled_wait_loses_no_job(server, plain, backend):
+    name = filled(plain, 50)
+
+    async def scenario():
+        async with lc.connect(server.address) as client, client.queue(name, group=GROUP) as jobs:
+            got, seconds = [], 0.0
+            while len(got) < 50:
+                with anyio.move_on_after(seconds) as waiting:
+                    got += await take(jobs, 1)
+                seconds = 2 * seconds + 0.0001 if waiting.cancelled_caught else 0.0
+            return sorted((job.offset, job.delivery) for job in got)
+
+    assert run(backend, scenario) == [(offset, 1) for offset in range(50)]
+
+
+def test_server_without_queues_says_so():
+    with Cluster() as old, sync.connect(*old.addresses) as client:
+        for call in (lambda: client.work("s", print, group=GROUP), client.cluster.queues):
+            with pytest.raises(lc.UnsupportedError, match=r"no work queues.*update the server"):
+                call()

@@ -1,0 +1,118 @@
+"""The state of a worker and its credit, with a clock of the test."""
+
+import pytest
+
+from liftbridge.client.queues.credit import Credit
+from liftbridge.client.queues.holdings import Holdings, Result
+from liftbridge.proto import queue_pb2 as pb
+
+
+def opened(partition=0):
+    holdings = Holdings("s", partition)
+    holdings.reserve_seconds = 3.0
+    holdings.take(pb.WorkResponse(received=holdings.request(0.0).sequence), 0.0)
+    return holdings
+
+
+def deliver(holdings, *offsets, now=0.0, **fields):
+    return holdings.take(pb.WorkResponse(jobs=[pb.Job(offset=each) for each in offsets], **fields), now)
+
+
+def credit_of(partitions, duration):
+    credit = Credit(1000)
+    credit.partitions.extend(opened(number) for number in range(partitions))
+    credit.note_duration(duration)
+    return credit, list(credit.partitions)
+
+
+def test_reserve_is_valid_from_the_sending_of_a_request_not_from_its_answer():
+    holdings = opened()
+    sequence = holdings.request(1.0).sequence
+    holdings.request(2.0)
+    deliver(holdings, now=50.0, received=sequence)
+    assert holdings.valid_until == 4.0
+
+
+def test_new_call_tells_all_unconfirmed_results_again():
+    holdings = opened()
+    deliver(holdings, *range(6))
+    jobs = [holdings.start() for _ in range(5)]
+    holdings.finish(jobs[0], Result.DONE)
+    deliver(holdings, confirmed=holdings.request(0.0).sequence)
+    holdings.finish(jobs[1], Result.DONE)
+    holdings.finish(jobs[2], Result.RETRY, "why", 5)
+    holdings.request(0.0)
+    holdings.disconnect()
+    holdings.finish(jobs[3], Result.RELEASE)
+    assert [each.offset for each in holdings.working()] == [1, 2, 3, 4]
+    retry = pb.Failure(offset=2, reason="why", after_ms=5)
+    assert holdings.request(0.0) == pb.WorkRequest(sequence=1, done=[1], retry=[retry], release=[3], credit=1)
+    assert [job.settled for job in jobs] == [True, False, False, True, False]
+
+
+def test_result_of_a_lost_job_is_not_taken_for_its_next_delivery():
+    holdings = opened()
+    deliver(holdings, 7, 8)
+    first = holdings.start()
+    assert deliver(holdings, 7, lost=[7, 8], deliveries=[2]) == [first]
+    second = holdings.start()
+    holdings.finish(first, Result.DONE)
+    assert holdings.request(0.0) == pb.WorkRequest(sequence=2, start=[7], credit=1)
+    assert (first.lost, second.lost, second.number, second.suspect) == (True, False, 2, True)
+
+
+def test_many_failures_with_long_reasons_take_several_requests():
+    holdings = opened()
+    deliver(holdings, *range(1000))
+    for _ in range(1000):
+        holdings.finish(holdings.start(), Result.REJECT, "\udcff" + "é" * 5000)
+    requests = []
+    while holdings.dirty:
+        requests.append(holdings.request(0.0))
+    assert [each.offset for request in requests for each in request.reject] == list(range(1000))
+    assert max(request.ByteSize() for request in requests) < 256 * 1024
+
+
+@pytest.mark.parametrize(
+    ("duration", "offers"), [(1.0, [1, 0, 0]), (0.01, [2, 2, 2]), (1e-5, [334, 334, 333])]
+)
+def test_credit_follows_the_duration_of_jobs(duration, offers):
+    credit, partitions = credit_of(3, duration)
+    credit.share(1, 0.0)
+    assert [each.offer for each in partitions] == offers
+
+
+def test_large_jobs_get_a_small_reserve():
+    credit, (only,) = credit_of(1, 1e-5)
+    credit.size = 1 << 20
+    credit.share(1, 0.0)
+    assert only.offer == 17
+
+
+def test_partitions_take_turns_with_slow_jobs():
+    credit, partitions = credit_of(3, 1.0)
+    asked = []
+    for offset in range(6):
+        credit.share(1, 0.0)
+        (one,) = (each for each in partitions if each.offer)
+        deliver(one, offset)
+        one.finish(one.start(), Result.DONE)
+        asked.append(one.partition)
+    assert asked == [0, 1, 2, 0, 1, 2]
+
+
+def test_empty_partition_keeps_its_offer_and_does_not_count():
+    credit, partitions = credit_of(2, 1.0)
+    credit.share(1, 0.0)
+    credit.share(1, 0.5)
+    assert [each.offer for each in partitions] == [1, 1]
+
+
+@pytest.mark.parametrize(("now", "released"), [(0.1, 0), (1.0, 99), (5.0, 0)])
+def test_stalled_worker_gives_its_reserve_back_while_that_is_valid(now, released):
+    credit, (only,) = credit_of(1, 1e-5)
+    deliver(only, *range(100))
+    only.start()
+    credit.started_at = 0.0
+    credit.share(0, now)
+    assert len(only.request(now).release) == released
