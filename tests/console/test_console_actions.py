@@ -39,6 +39,8 @@ EXAMPLES = {
     "reset-group": {"group": "billing", "stream": "orders", "to": "earliest"},
     "delete-group": {"group": "-billing"},
     "publish-again": {"name": "orders", "partition": 1, "offset": 2**40, "to": "retries", "no_ttl": True},
+    "retry-queue": {"stream": "emails", "group": "senders"},
+    "purge-queue": {"stream": "emails", "group": "-senders", "dead": True},
     "drain": {"server": "server 1", "end": True},
     "remove": {"server": "server1"},
     "rebalance": {},

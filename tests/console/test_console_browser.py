@@ -10,8 +10,10 @@ import pytest
 from browser import NARROW, WIDE, chromium, missing, page_of
 from calls import create, nullable, publish, read_all, until
 from console_support import started
+from queue_support import with_jobs_in_each_state
 
 from liftbridge import tokens
+from liftbridge.client import sync
 from liftbridge.console.command_line import Command
 from liftbridge.console.findings import Finding
 from liftbridge.console.overview import finding_document
@@ -28,6 +30,8 @@ PAGES = {
     "message?stream=shop-orders&partition=0&offset=0": "customer-1",
     "groups": "shop-readers",
     "group?id=shop-readers": "Positions",
+    "queues": "shop-mails",
+    "queue?stream=shop-mails&group=senders": "comes again at",
     "events": "Stream shop-orders was created",
     "cluster": "controller",
 }
@@ -56,6 +60,8 @@ def url(shared, stubs):
         stream="shop-orders", partition=0, cursorId="__group:shop-readers", offset=0
     )
     stubs.SetCursor(position, timeout=10)
+    with sync.connect(shared.address) as client:
+        with_jobs_in_each_state(client, "shop-mails", "senders")
     with started(shared.address, "--allow-changes") as (found, _):
         yield found
 
@@ -66,6 +72,19 @@ def test_each_page_shows_its_data_without_an_error(browser, url, name, size):
     with page_of(browser, f"{url}#/{name}", size) as page:
         page.get_by_text(PAGES[name]).first.wait_for()
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "it scrolls sideways"
+
+
+def test_dead_jobs_of_a_queue_are_retried(browser, url, shared):
+    with sync.connect(shared.address) as client:
+        name = with_jobs_in_each_state(client, group=HOSTILE)
+    with page_of(browser, f"{url}#/queues") as page:
+        page.get_by_role("link", name=name).click()
+        page.get_by_role("heading", name=HOSTILE).wait_for()
+        page.get_by_role("button", name="Retry dead jobs").click()
+        page.get_by_text(f"liftbridge queue retry {name} --group").wait_for()
+        page.get_by_role("button", name="Retry", exact=True).click()
+        page.get_by_text("1 dead job sent back").wait_for()
+        page.get_by_role("button", name="Retry dead jobs").wait_for(state="detached")
 
 
 def test_a_message_is_published_and_shown(browser, url):

@@ -24,6 +24,7 @@ liftbridge sub orders --from '1h ago' --until-end -a  the last hour of all parti
 liftbridge sub orders --subject 'shop.*.paris'        only some messages; also --key and --header
 liftbridge get orders ann                             the newest value of a key
 liftbridge group describe billing                     positions and lag of a consumer group
+liftbridge queue list                                 waiting, running and dead jobs of the work queues
 liftbridge cluster status                             what is wrong with the cluster, if anything
 liftbridge context save prod --server logs-1:9292     keep a connection under a name; --context prod uses it
 liftbridge rm orders                                  delete a stream and its messages

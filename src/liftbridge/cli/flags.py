@@ -111,6 +111,7 @@ COMMANDS = {
     "table": "write a stream to a Parquet, Arrow or CSV file",
     "cursor": "read and set stored positions",
     "group": "look at consumer groups and their lag",
+    "queue": "look at work queues, retry their dead jobs, drop jobs",
     "backup": "write streams to a file or to object storage, with the positions of consumers",
     "restore": "bring back the streams in a backup, with the same offsets",
     "cluster": "look at the servers of a cluster, drain and remove them, move partitions",

@@ -19,6 +19,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from datetime import datetime, timezone
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -29,7 +30,17 @@ from liftbridge.cli.output import Output, as_json, note, plain
 from liftbridge.cli.publish_input import FORMS, Defaults, Numbered, Source
 from liftbridge.cli.session import Parser, add_connection, completes, ending, run
 from liftbridge.cli.text_input import known_encoding
-from liftbridge.cli.values import MAX_OFFSET, argument, check_text, header, raw_bytes, whole
+from liftbridge.cli.values import (
+    MAX_OFFSET,
+    argument,
+    check_text,
+    duration,
+    header,
+    moment,
+    raw_bytes,
+    unix_time,
+    whole,
+)
 
 if TYPE_CHECKING:
     from liftbridge.client import Ack, AckPolicy, Partitioner, PublishFuture
@@ -103,6 +114,13 @@ def parser() -> argparse.ArgumentParser:
         help="publish the bytes of lines as they are, with byte order marks, carriage returns and blank "
         "lines",
     )
+    later = top.add_argument_group("jobs of work queues").add_mutually_exclusive_group()
+    later.add_argument(
+        "--delay", type=argument(_delay), metavar="DURATION", help="workers get it so much later, such as 10m"
+    )
+    later.add_argument(
+        "--deliver-at", type=argument(_time), dest="delay", metavar="TIME", help="workers get it at this time"
+    )
     what.add_argument("--rate", type=float, metavar="N", help="messages in a second, at most")
     what.add_argument("--ack", choices=_ACKS, default="leader", help="what is waited for (default: leader)")
     what.add_argument(
@@ -115,6 +133,16 @@ def parser() -> argparse.ArgumentParser:
     add_connection(top)
     top.set_defaults(run=_command)
     return top
+
+
+def _delay(text: str) -> Mapping[str, bytes]:
+    """The header for --delay."""
+    return lc.delayed(duration(text))
+
+
+def _time(text: str) -> Mapping[str, bytes]:
+    """The header for --deliver-at."""
+    return lc.delayed(unix_time(text) if text.startswith("@") else moment(text, datetime.now(timezone.utc)))
 
 
 def _command(options: argparse.Namespace) -> int:
@@ -150,6 +178,8 @@ def _check(options: argparse.Namespace) -> None:
         wrong = "--key-separator needs a text, and no --key beside it"
     elif options.nats is not None and (options.stream or options.key is not None or options.header):
         wrong = "a plain NATS message has neither stream nor key nor headers here: leave --nats or them out"
+    elif options.nats is not None and options.delay:
+        wrong = "a delay is a header, which --nats does not send: leave --nats out"
     elif options.nats is not None and "@" in options.nats:
         wrong = "everybody on this machine can see a secret in --nats: put it into a file for --nats-creds"
     if wrong:
@@ -420,7 +450,7 @@ async def _to_nats(options: argparse.Namespace) -> None:
 
 async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered], None]:
     """Batches of messages at the rate that is wanted, with a bar for a file."""
-    headers: Mapping[str, bytes] = dict(options.header)
+    headers: Mapping[str, bytes] = dict(options.header) | (options.delay or {})
     separator = None if options.key_separator is None else raw_bytes(options.key_separator)
     defaults = Defaults(raw_bytes(options.key or ""), headers, options.partition, separator)
     if options.value is not None:

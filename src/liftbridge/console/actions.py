@@ -300,6 +300,33 @@ async def _delete_group(client: lc.Client, given: Arguments) -> Document:
     return {"done": f"Group {name} is deleted"}
 
 
+# -- queues --------------------------------------------------------------------------------------------
+
+
+def _queue_command(action: str, given: Arguments, *more: tuple[str, str | None]) -> Command:
+    return Command(action, (given.text("stream"),), (*flag("--group", given.text("group")), *more))
+
+
+async def _retry_queue(client: lc.Client, given: Arguments) -> Document:
+    jobs = await client.cluster.retry_dead_jobs(given.text("stream"), given.text("group"))
+    done = f"{counted(jobs.retried, 'dead job')} sent back"
+    if jobs.remaining:
+        done += f"; the queue has no room for {jobs.remaining:,} more now"
+    if jobs.missing:
+        done += f"; the letters of {jobs.missing:,} are gone"
+    return {"done": done}
+
+
+def _purge_queue_command(given: Arguments) -> Command:
+    return _queue_command("queue purge", given, *switch("--dead", given.switch("dead")), *switch("--yes"))
+
+
+async def _purge_queue(client: lc.Client, given: Arguments) -> Document:
+    stream, group = given.text("stream"), given.text("group")
+    purged = await client.cluster.purge_queue(stream, group, "dead" if given.switch("dead") else "open")
+    return {"done": f"{counted(purged, 'job')} dropped"}
+
+
 # -- servers -------------------------------------------------------------------------------------------
 
 
@@ -385,6 +412,8 @@ ACTIONS: dict[str, Action] = {
     "publish-again": Action(_again_command, _again, _again_plan, shows=False),
     "reset-group": Action(_reset_command, _reset, _changed_positions),
     "delete-group": Action(lambda given: Command("group delete", (given.text("group"),)), _delete_group),
+    "retry-queue": Action(lambda given: _queue_command("queue retry", given), _retry_queue, shows=False),
+    "purge-queue": Action(_purge_queue_command, _purge_queue, shows=False),
     "drain": Action(_server_command("cluster drain"), _drain),
     "remove": Action(_server_command("cluster remove"), _remove),
     "rebalance": Action(

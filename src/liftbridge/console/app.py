@@ -42,6 +42,7 @@ from liftbridge.console.groups import Groups
 from liftbridge.console.guard import Guard, secrets_of
 from liftbridge.console.messages import MAX_PARTITIONS, Wanted, browse, one
 from liftbridge.console.overview import health_document, overview_document, servers_of
+from liftbridge.console.queues import Queues
 from liftbridge.console.readers import readers_document
 from liftbridge.console.shown import Filter, message_document, place_of
 from liftbridge.console.streams import (
@@ -119,6 +120,7 @@ class Pages:
         self._live = live
         self._settings = settings
         self._groups = Groups(watch)
+        self._queues = Queues(watch)
         self._oldest = Oldest(watch)
 
     def routes(self) -> list[BaseRoute]:
@@ -141,6 +143,8 @@ class Pages:
             Route("/api/decode", self.decode, methods=["POST"]),
             Route("/api/groups", self.groups),
             Route("/api/group", self.group),
+            Route("/api/queues", self.queues),
+            Route("/api/queue", self.queue),
             Route("/api/events", self.events),
             Route("/api/preview/{action}", self.preview, methods=["POST"]),
             Route("/api/do/{action}", self.do, methods=["POST"]),
@@ -321,6 +325,13 @@ class Pages:
     async def group(self, request: Request) -> Response:
         return answer(await self._groups.document(text_of(request, "id"), **_rows(request)))
 
+    async def queues(self, request: Request) -> Response:
+        return answer(await self._queues.list_document(text_of(request, "search", ""), **_rows(request)))
+
+    async def queue(self, request: Request) -> Response:
+        stream, group = text_of(request, "stream"), text_of(request, "group")
+        return answer(await self._queues.document(stream, group, **_rows(request)))
+
     async def events(self, request: Request) -> Response:
         before = text_of(request, "before", "")
         return answer(
@@ -354,6 +365,7 @@ class Pages:
         _logger.info("%s: %s", printable(user), line if len(line) < _LOGGED else f"{line[:_LOGGED]} ...")
         done = await action.run(self._watch.client, given)
         self._groups.forget()
+        self._queues.forget()
         if action.shows:
             await self._watch.refresh()
         return answer(done)

@@ -8,6 +8,7 @@ import { Events } from "./events.js";
 import { Group, Groups } from "./groups.js";
 import { MessagePage } from "./message.js";
 import { Overview } from "./overview.js";
+import { Queue, Queues } from "./queues.js";
 import { Stream } from "./stream.js";
 import { Streams } from "./streams.js";
 
@@ -15,6 +16,7 @@ const PAGES = [
   ["overview", "Overview", "o"],
   ["streams", "Streams", "s"],
   ["groups", "Groups", "g"],
+  ["queues", "Queues", "q"],
   ["events", "Events", "e"],
   ["cluster", "Cluster", "c"],
 ];
@@ -25,10 +27,12 @@ const VIEWS = {
   message: MessagePage,
   groups: Groups,
   group: Group,
+  queues: Queues,
+  queue: Queue,
   events: Events,
   cluster: Cluster,
 };
-const PARENTS = { stream: "streams", message: "streams", group: "groups" };
+const PARENTS = { stream: "streams", message: "streams", group: "groups", queue: "queues" };
 const WORDS = { good: "All is well", warn: "Needs attention", bad: "Something is wrong", unknown: "Health unknown" };
 
 // When the dark colours of base.css apply, by the theme that was chosen.

@@ -44,7 +44,7 @@ function Verdict({ data }) {
   </header>`;
 }
 
-function Tile({ name, value, unit }) {
+export function Tile({ name, value, unit }) {
   return html`<div class="tile"><dt>${name}</dt><dd>${value}${unit && html`<small>${unit}</small>`}</dd></div>`;
 }
 

@@ -7,6 +7,7 @@ const SHAPES = {
   overview: "M3 11h4l2-6 3 11 2-5h3",
   streams: "M3 5h14M3 10h14M3 15h14",
   groups: "M7 9a3 3 0 1 0 0-6 3 3 0 0 0 0 6zM2 17c0-3 2-5 5-5s5 2 5 5M13 9a2.5 2.5 0 1 0 0-5M14 12c2.500 0 4 2 4 5",
+  queues: "M3 6v8M7 6v8M11 10h6M14 7l3 3-3 3",
   events: "M10 3a7 7 0 1 0 0 14 7 7 0 0 0 0-14zM10 6v4l3 2",
   cluster: "M3 4h14v5H3zM3 11h14v5H3zM6 6.500h.01M6 13.500h.01",
   copy: "M7 7h9v9H7zM13 7V4H4v9h3",

@@ -1,0 +1,114 @@
+// Work queues: how many jobs wait, run and have died, and what to do with them.
+import { path, useData } from "./api.js";
+import { Change } from "./change.js";
+import { Chart } from "./chart.js";
+import { DASH, duration, plural, short, whole } from "./format.js";
+import { html, useState } from "./lib.js";
+import { Tile } from "./overview.js";
+import { go, link } from "./route.js";
+import { Badge, Card, Empty, Loaded, Pager, Search, Time } from "./ui.js";
+
+const ROWS = 50;
+const PROBLEMS = 5;
+const STATES = [
+  { key: "waiting", label: "waiting", colour: "--in" },
+  { key: "in_progress", label: "in progress", colour: "--out" },
+  { key: "delayed", label: "delayed", colour: "--warn" },
+  { key: "dead", label: "dead", colour: "--bad" },
+];
+
+const age = (time) => (time ? duration(Date.now() - time) : DASH);
+const perJob = (jobs) => jobs.deliveries_per_job?.toFixed(2) ?? DASH;
+
+function Headings() {
+  return html`<th class="number medium">Workers</th><th class="number">Waiting</th><th class="number medium">In progress</th>
+    <th class="number wide">Delayed</th><th class="number">Dead</th><th class="number medium">Oldest</th>
+    <th class="number wide">Deliveries per job</th>`;
+}
+
+function Counts({ of }) {
+  const jobs = of.known ? of : {};
+  return html`<td class="number medium">${jobs.workers === 0 && jobs.waiting ? html`<${Badge} level="warn">none</${Badge}>` : whole(jobs.workers)}</td>
+    <td class="number">${short(jobs.waiting)}</td><td class="number medium">${short(jobs.in_progress)}</td>
+    <td class="number wide">${short(jobs.delayed)}</td>
+    <td class="number">${jobs.dead ? html`<${Badge} level="bad">${short(jobs.dead)}</${Badge}>` : short(jobs.dead)}</td>
+    <td class="number medium">${age(jobs.oldest)}</td><td class="number wide">${perJob(jobs)}</td>`;
+}
+
+export function Queues({ at }) {
+  const first = Number(at.first) || 0;
+  const state = useData(path("queues", { search: at.search, first, count: ROWS }), { every: 3000 });
+  const change = (changes) => go("queues", { ...at, first: "", ...changes }, { replace: true });
+  return html`
+    <header class="page"><h1>Work queues</h1></header>
+    <div class="tools"><${Search} value=${at.search} label="Search queues" placeholder="Search streams and groups"
+      onSearch=${(search) => change({ search })} /></div>
+    <${Loaded} state=${state}>${(data) => html`
+      <section class="card flush">${data.found === 0
+        ? html`<${Empty} title=${data.all ? "No queue fits the search" : "No work queues"}>
+            ${data.all ? `There are ${data.all}.` : "The workers of a group share the messages of a stream as jobs. The first one creates the queue."}</${Empty}>`
+        : html`<table>
+            <thead><tr><th>Stream and group</th><${Headings} /></tr></thead>
+            <tbody>${data.rows.map((row) => html`<tr key=${JSON.stringify([row.stream, row.group])}>
+              <td><a class="title" href=${link("queue", { stream: row.stream, group: row.group })}>${row.stream}</a>
+                <div class="muted">${row.group}</div>
+                ${row.problems.length > 0 && html`<${Badge} level="warn">${plural(row.problems.length, "problem")}</${Badge}>`}</td>
+              <${Counts} of=${row} />
+            </tr>`)}</tbody></table>`}</section>
+      <${Pager} first=${first} count=${ROWS} found=${data.found} onPage=${(start) => change({ first: start })} />
+    `}</${Loaded}>`;
+}
+
+function QueueChange({ kind, queue, ...frame }) {
+  const given = { stream: queue.stream, group: queue.group };
+  if (kind === "retry") {
+    return html`<${Change} title="Retry dead jobs" action="retry-queue" given=${given} button="Retry" ...${frame}>
+      <p>The workers get ${plural(queue.dead, "dead job")} again, each up to ${plural(queue.max_deliver, "time")}.</p></${Change}>`;
+  }
+  const dead = kind === "dead";
+  return html`<${Change} title=${dead ? "Drop dead jobs" : "Drop open jobs"} action="purge-queue" given=${{ ...given, dead }}
+    button="Drop" danger ...${frame}>
+    <p>${dead
+      ? `This drops ${plural(queue.dead, "dead job")}. The letters stay in their stream.`
+      : `This drops ${plural(queue.waiting + queue.in_progress + queue.delayed, "job")}: all that are waiting, delayed or in progress. Other groups keep theirs.`}</p>
+  </${Change}>`;
+}
+
+function OpenJobs({ stream, jobs }) {
+  return html`<${Card} title="Open jobs with the most deliveries" flush><table>
+    <thead><tr><th>Partition and offset</th><th class="number">Deliveries</th><th>State</th></tr></thead>
+    <tbody>${jobs.map(({ partition, offset, deliveries, worker, due }) => html`<tr key=${`${partition}/${offset}`}>
+      <td><a href=${link("message", { stream, partition, offset })}>${partition}/${offset}</a></td>
+      <td class="number">${whole(deliveries)}</td>
+      <td>${worker ? `in progress at ${worker}` : due ? html`comes again at <${Time} at=${due} />` : "waiting"}</td>
+    </tr>`)}</tbody></table></${Card}>`;
+}
+
+export function Queue({ at, session }) {
+  const [changing, setChanging] = useState("");
+  const first = Number(at.first) || 0;
+  const state = useData(path("queue", { stream: at.stream, group: at.group, first, count: ROWS }), { every: 3000 });
+  const button = (kind, text) => html`<button type="button" onClick=${() => setChanging(kind)}>${text}</button>`;
+  return html`
+    <p class="crumbs"><a href=${link("queues")}>Work queues</a></p>
+    <${Loaded} state=${state}>${({ queue, partitions, found, jobs, history }) => html`
+      <header class="page"><div><h1>${queue.group}</h1>
+        <p>${plural(queue.workers, "worker")} on <a href=${link("stream", { name: queue.stream })}>${queue.stream}</a>, ${plural(queue.done, "job")} done
+          ${queue.dead_letters > 0 && html`, <a href=${link("stream", { name: queue.dead_stream })}>${plural(queue.dead_letters, "dead letter")}</a>`}</p></div>
+        <div class="tools">${queue.dead > 0 && [button("retry", "Retry dead jobs"), button("dead", "Drop dead jobs")]}
+          ${button("open", "Drop open jobs")}</div></header>
+      ${queue.problems.slice(0, PROBLEMS).map((text) => html`<p class="missing" key=${text}>${text}</p>`)}
+      ${queue.problems.length > PROBLEMS && html`<p class="missing">and ${plural(queue.problems.length - PROBLEMS, "more problem")}</p>`}
+      ${queue.removed > 0 && html`<p class="missing">Retention or a purge of the stream has removed ${plural(queue.removed, "job")} that nobody had done.</p>`}
+      <dl class="tiles">${STATES.map(({ key, label }) => html`<${Tile} key=${key} name=${label[0].toUpperCase() + label.slice(1)}
+        value=${queue.known ? short(queue[key]) : DASH} />`)}</dl>
+      <${Card} title="Jobs"><${Chart} data=${history} series=${STATES} format=${short} label="Jobs of the queue" /></${Card}>
+      ${jobs.length > 0 && html`<${OpenJobs} stream=${queue.stream} jobs=${jobs} />`}
+      <${Card} title="Partitions" flush><table>
+        <thead><tr><th>Partition</th><${Headings} /></tr></thead>
+        <tbody>${partitions.map((each) => html`<tr key=${each.partition}><td>${each.partition}</td><${Counts} of=${each} /></tr>`)}</tbody>
+      </table></${Card}>
+      <${Pager} first=${first} count=${ROWS} found=${found} onPage=${(start) => go("queue", { ...at, first: start }, { replace: true })} />
+      ${changing && html`<${QueueChange} kind=${changing} queue=${queue} session=${session} onClose=${() => setChanging("")} onDone=${state.reload} />`}
+    `}</${Loaded}>`;
+}
