@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import cycle
 from pathlib import Path
 from typing import Protocol
 
@@ -76,10 +77,12 @@ def _process(server: Server | Nats, name: str) -> Process:
 
 
 class Liftbridge:
-    """Servers of Liftbridge. See `System`."""
+    """Servers of Liftbridge. See `System`. With several partitions, `leader` takes them in turn."""
 
-    def __init__(self, directory: Path) -> None:
-        self._servers = Servers(directory, REPLICAS)
+    def __init__(self, directory: Path, partitions: int = 1, config: dict[str, object] | None = None) -> None:
+        self._servers = Servers(directory, REPLICAS, config)
+        self._partitions = partitions
+        self._turns = cycle(range(partitions))
 
     def __enter__(self) -> Liftbridge:
         self._servers.__enter__()
@@ -87,7 +90,11 @@ class Liftbridge:
         self.addresses = [server.address for server in self._servers.all]
         with connect(*self.addresses) as client:
             client.create_stream(
-                STREAM, replication_factor=REPLICAS, dedup_window=timedelta(minutes=2), nats_acks=True
+                STREAM,
+                partitions=self._partitions,
+                replication_factor=REPLICAS,
+                dedup_window=timedelta(minutes=2),
+                nats_acks=True,
             )
         return self
 
@@ -96,7 +103,7 @@ class Liftbridge:
 
     def leader(self) -> Process:
         """See `System`."""
-        leader = self._servers.leader_of(STREAM)
+        leader = self._servers.leader_of(STREAM, next(self._turns))
         return _process(leader, leader.server_id)
 
     def nats(self) -> Process | None:
@@ -105,10 +112,13 @@ class Liftbridge:
 
     def in_sync(self) -> bool:
         """See `System`."""
+        return all(map(self._in_sync, range(self._partitions)))
+
+    def _in_sync(self, number: int) -> bool:
         partitions = []
         for server in self._servers.all:
             with self._servers.client(server) as api:
-                partitions.append(described(api, STREAM))
+                partitions.append(described(api, STREAM, number))
         leaders = {partition.leader for partition in partitions}
         return len(leaders) == 1 and all(len(partition.isr) == REPLICAS for partition in partitions)
 
