@@ -1,0 +1,176 @@
+"""Workers as processes: signals, jobs that kill them, and docs/queues.md as it is written."""
+
+import contextlib
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from calls import TIMEOUT
+from harness import Server, free_port, run_command
+from queue_support import counted, filled
+from servers import until
+
+from liftbridge.client import sync
+
+PAGE = (Path(__file__).parents[2] / "docs" / "queues.md").read_text(encoding="utf-8")
+# A job prints its value, and lasts until the test sends a line.
+WORKER = """
+import os, sys, anyio, liftbridge.client as lc, liftbridge.client.sync
+address, name, style, grace = sys.argv[1:]
+settings = dict(group="g", grace=float(grace), lease=1, max_deliver=2, retry_delay=0.01)
+
+def handler(job):
+    if job.value == b"kills":
+        os._exit(9)
+    if job.value == b"waits":
+        print("waits", flush=True)
+        os.read(0, 1)
+
+async def in_thread(job):
+    if job.value != b"waits":
+        return handler(job)
+    await anyio.to_thread.run_sync(handler, job, abandon_on_cancel=True)
+
+async def main():
+    async with lc.connect(address) as client:
+        await client.work(name, in_thread, **settings)
+
+if style in ("trio", "asyncio"):
+    anyio.run(main, backend=style)
+else:
+    with lc.sync.connect(address) as client:
+        client.work(name, handler, concurrency=int(style), **settings)
+print("returned", flush=True)
+"""
+styles = pytest.mark.parametrize("style", ["asyncio", "trio", "1", "2"])
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("queues"), {"cursors.stream.partitions": 1}) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def plain(server):
+    with sync.connect(server.address) as connected:
+        yield connected
+
+
+@contextlib.contextmanager
+def program(*words, folder=None):
+    """A Python program. It and its children are gone after the block."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, *words], cwd=folder, start_new_session=True, **pipes) as process:
+        try:
+            yield process
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@styles
+@pytest.mark.parametrize("finishes", [True, False])
+def test_sigterm_gives_the_running_job_its_grace(server, plain, style, finishes):
+    name = filled(plain)
+    plain.publish(name, b"waits")
+    with program("-c", WORKER, server.address, name, style, "60" if finishes else "0.1") as worker:
+        assert worker.stdout.readline() == "waits\n"
+        worker.send_signal(signal.SIGTERM)
+        worker.send_signal(signal.SIGTERM)  # as `timeout` does
+        if finishes:
+            with pytest.raises(subprocess.TimeoutExpired):
+                worker.wait(0.3)
+            plain.publish(name, b"too late")
+        else:
+            assert worker.stdout.readline() == "returned\n"
+        worker.communicate("\n", timeout=TIMEOUT)
+        assert worker.returncode == 0
+    (queue,) = plain.cluster.queues(name)
+    assert (queue.done, queue.waiting, queue.workers) == (finishes, 1, ())
+    with plain.queue(name, group="g") as jobs:
+        assert next(jobs).delivery == 1
+
+
+def test_job_that_kills_workers_dies_alone(server, plain):
+    name = filled(plain, 100)
+    with plain.publisher(name) as publisher:
+        publisher.send_batch([b"kills", *[b"innocent"] * 100])
+    with contextlib.ExitStack() as stack:
+        workers = []
+
+        def replace_the_dead():
+            if not workers or workers[-1].poll() is not None:
+                workers.append(stack.enter_context(program("-c", WORKER, server.address, name, "trio", "1")))
+            return [(each.done, each.dead) for each in plain.cluster.queues(name)] == [(200, 1)]
+
+        until(replace_the_dead, 2 * TIMEOUT)
+    assert len(workers) <= 4  # the first of its runs may go uncounted
+
+
+def commands_of(text):
+    """The commands of a part of the page, each with the lines that the page shows below it."""
+    for block in re.findall(r"^```console\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
+        for command in block.split("$ ")[1:]:
+            line, *printed = command.splitlines()
+            yield shlex.split(line), printed
+
+
+def shows(printed, shown):
+    """Whether output is what the page shows. A pipe has no headings, and `...` stands for any text."""
+    lines = [" ".join(line.split()) for line in shown if not line.isupper()]
+    pattern = "\n".join(map(re.escape, lines)).replace(re.escape("..."), ".*")
+    return re.fullmatch(pattern, "\n".join(" ".join(line.split()) for line in printed.splitlines()))
+
+
+def follow(text, address, folder):
+    """Save the files of a part of the page and run its commands. Workers go on until the end."""
+    for code, name in re.findall(r"^```python\n(# (\S+)\n.*?)^```", text, re.MULTILINE | re.DOTALL):
+        (folder / name).write_text(code.replace("127.0.0.1:9292", address))
+    with contextlib.ExitStack() as stack:
+        workers = []
+        for (name, *words), shown in commands_of(text):
+            if name == "liftbridge":
+                arguments = [*words, "--server", address]
+                until(lambda arguments=arguments, shown=shown: shows(run_command(*arguments).out, shown))
+                continue
+            words = words if name == "python" else ["-m", name, *words]
+            process = stack.enter_context(program(*words, folder=folder))
+            assert shows("".join(process.stdout.readline() for _ in shown), shown)
+            if "worker" in " ".join(words):
+                workers.append(process)
+            else:
+                assert process.wait(TIMEOUT) == 0
+        for worker in workers:
+            worker.send_signal(signal.SIGTERM)
+        ends = [(worker.communicate(timeout=TIMEOUT)[0], worker.returncode) for worker in workers]
+    assert [status for _, status in ends] == [0] * len(workers)
+    return [printed for printed, _ in ends]
+
+
+def test_page_leads_to_running_workers(tmp_path):
+    # tests/packaging installs the package, and the server needs ports that are free.
+    text = PAGE.replace("$ pip install .\n$ liftbridge dev\nliftbridge is up\n", "")
+    text = re.sub(r"### taskiq.*?\n## ", "## ", text, flags=re.DOTALL)
+    port = free_port()
+    dev = ["dev", "--port", str(port), "--nats-port", "0", "--without-console"]
+    with program("-m", "liftbridge.cli.main", *dev, folder=tmp_path) as serving:
+        try:
+            assert "liftbridge is up\n" in serving.stdout
+            printed = follow(text, f"127.0.0.1:{port}", tmp_path)
+        finally:
+            serving.terminate()
+            serving.communicate(timeout=TIMEOUT)
+    assert printed == ["sent to ann@example.org\nsent to bob@example.org\n", ""]
+
+
+def test_page_leads_to_a_running_worker_of_taskiq(server, plain, tmp_path):
+    pytest.importorskip("taskiq")
+    text = re.search(r"### taskiq.*?\n## ", PAGE, flags=re.DOTALL)[0]
+    assert len(follow(text, server.address, tmp_path)) == 1
+    counted(plain, "taskiq", "taskiq", done=1, delayed=1, workers=())
