@@ -115,7 +115,7 @@ def test_help_and_examples_name_only_existing_commands():
     assert len({re.match(r".*?  +", line).end() for line in lines}) == 1, "the explanations are a column"
     examples = [line.split() for line in lines]
     assert all(words[0] == "liftbridge" and words[1] in (*COMMANDS, *SHORT_COMMANDS) for words in examples)
-    assert len({tuple(words[1 : 3 if words[1] in ("stream", "cluster") else 2]) for words in examples}) == 11
+    assert len({tuple(words[1 : 3 if words[1] in ("stream", "cluster") else 2]) for words in examples}) == 12
 
 
 def test_misspelled_command_gets_a_suggestion():
