@@ -192,7 +192,7 @@ def wait_for_the_end(client: sync.Client, ended: threading.Event) -> None:
         while least and time.monotonic() < progress + STALL_SECONDS and not ended.wait(5 * LOOK_SECONDS):
             with suppress(sync.RpcError):
                 for queue in client.cluster.queues(STREAM, GROUP):
-                    left = queue.waiting + queue.in_progress + queue.delayed
+                    left = queue.waiting + queue.in_progress + queue.delayed + queue.dead - queue.dead_letters
                     if left < least and not any(each.error for each in queue.partitions):
                         least, progress = left, time.monotonic()
     finally:

@@ -44,5 +44,5 @@ def with_jobs_in_each_state(client: sync.Client, name: str = "", group: str = GR
         next(jobs).done()
         next(jobs).reject("bad")
         next(jobs).retry(after=3600)
-    counted(client, name, group, done=1, dead=1, delayed=1, waiting=2, workers=())
+    counted(client, name, group, done=1, dead_letters=1, delayed=1, waiting=2, workers=())
     return name

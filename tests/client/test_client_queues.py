@@ -84,7 +84,7 @@ def test_failing_job_comes_again_and_dies_with_its_reason(server, plain, backend
             await job.reject("no address")
 
     def all_ended():
-        counted(plain, name, done=1, dead=2)
+        counted(plain, name, done=1, dead_letters=2)
 
     working(backend, server, name, handler, all_ended, max_deliver=3, retry_delay=0.01)
     assert sorted(seen) == [(b"0", 1), (b"1", 1), (b"1", 2), (b"1", 3), (b"2", 1)]
