@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(wildcard src/liftbridge/*.pxd src/liftbridge/*.pxi src/liftb
 # Tests start servers by the hundred; one that has to compile its modules takes twice as long to come up.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast mutants torture sim chaos disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast mutants torture sim chaos chaos-mirrors disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -101,6 +101,9 @@ SERVERS ?= 3
 PROFILE ?= everything
 chaos: $(VENV)/.test
 	$(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE)
+
+chaos-mirrors: $(VENV)/.test
+	$(BIN)/python tests/chaos/mirrors.py --minutes $(MINUTES)
 
 FAULTS ?= 1000
 SYSTEM ?= liftbridge

@@ -72,6 +72,14 @@ groups:
           summary: "{{ $value }} partitions of {{ $labels.instance }} have the problem {{ $labels.cause }}"
           description: "`liftbridge cluster status` has the reasons. docs/metrics.md says when each problem ends."
 
+      - alert: LiftbridgeMirrorBehind
+        expr: liftbridge_mirror_behind_seconds_max > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A mirror on {{ $labels.instance }} is {{ $value | humanizeDuration }} behind its source"
+          description: "`liftbridge mirror list` has the lag and the reasons."
+
       - alert: LiftbridgeUnderReplicated
         expr: max by (job) (liftbridge_cluster_partitions{trouble="under_replicated"}) > 0
         for: 15m

@@ -140,6 +140,13 @@ ROWS = {
     "/liftbridge.cluster.Cluster/RestoreMessages": operators(
         cluster.RestoreMessagesRequest(stream="s"), "RestoreMessages", status=grpc.StatusCode.ABORTED
     ),
+    # The server has no sources, and so no mirrors.
+    "/liftbridge.cluster.Cluster/CreateMirror": Row(
+        cluster.CreateMirrorRequest(stream="new", source="eu"), "CreateMirror", "eu", status=IMPOSSIBLE
+    ),
+    "/liftbridge.cluster.Cluster/PromoteMirror": Row(
+        cluster.PromoteMirrorRequest(stream="s"), "PromoteMirror", status=IMPOSSIBLE
+    ),
     "/liftbridge.cluster.Cluster/AddPartitions": operators(
         cluster.AddPartitionsRequest(stream="s", partitions=2), "AddPartitions", changes=True
     ),

@@ -36,12 +36,13 @@ from liftbridge.broker.datadir.foreign_data import refuse_foreign_data
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.part import Storage
 from liftbridge.broker.lifecycle import Lifecycle, Phase
+from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Observe, Parts, background
 from liftbridge.broker.replication.part import Replication
 from liftbridge.nats.asyncio_bridge import BRIDGE
 
-PARTS = (Connections, Metadata, Storage, Replication, Partitions, Api)
+PARTS = (Connections, Metadata, Storage, Replication, Partitions, Mirrors, Api)
 """What starts after the data directory, the HTTP endpoint, and the embedded NATS server."""
 
 logger = logging.getLogger("liftbridge")

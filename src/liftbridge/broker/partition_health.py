@@ -7,7 +7,8 @@ show the partition's `Problem`. They have no reasons of their own, so they canno
 needs a restart unless it says so. A state that somebody has requested is not a fault: a paused or readonly
 partition has no `Problem`. Damaged offsets are a `Problem`, although everything else can be stored and read.
 
-`tests/broker/partition_faults.py` causes each fault. For a new fault, add a row there and here.
+`tests/broker/partition_faults.py` causes each fault. For a new fault, add a row there and here. A mirror that
+does not copy has a `Problem`, too (`mirrors/faults.py`), but none of these faults.
 
 Invariant: a partition without a `Problem` stores published messages and can be read.
 """
@@ -42,6 +43,11 @@ class Cause(enum.Enum):
     TOO_FEW_IN_SYNC = "too_few_in_sync"  # fewer replicas than the minimum ISR are in sync
     NO_LEADER = "no_leader"  # the partition has no leader
     IDS_FORGOTTEN = "ids_forgotten"  # a message that is sent again may be stored twice
+    MIRROR_UNREACHABLE = "mirror_unreachable"  # the source of a mirror does not answer, or cannot be read
+    MIRROR_REFUSED = "mirror_refused"  # the source does not accept the login, or this server has none
+    MIRROR_SOURCE_GONE = "mirror_source_gone"  # the stream was deleted in the source
+    MIRROR_DIVERGED = "mirror_diverged"  # the source has lost messages that the mirror has
+    MIRROR_STOPPED = "mirror_stopped"  # a promotion has not ended, or the mirror cannot store what it gets
 
 
 @dataclass(frozen=True)
@@ -77,6 +83,7 @@ class Source(enum.Enum):
     DIFFERENCE = "difference"  # replicas have different messages
     METADATA = "metadata"  # too few replicas in sync, or no leader
     IDS = "ids"  # not all ids of messages are known
+    MIRROR = "mirror"  # a mirror does not copy
 
 
 @dataclass(frozen=True)

@@ -114,6 +114,7 @@ COMMANDS = {
     "queue": "look at work queues, retry their dead jobs, drop jobs",
     "backup": "write streams to a file or to object storage, with the positions of consumers",
     "restore": "bring back the streams in a backup, with the same offsets",
+    "mirror": "keep a copy of a stream of another cluster, and promote it",
     "cluster": "look at the servers of a cluster, drain and remove them, move partitions",
     "top": "show streams and how fast they grow",
     "events": "print what happens to streams and groups",

@@ -78,6 +78,7 @@ FIELDS = (
     Field("bytes_in", "", _of_leader("bytes_in")),
     Field("messages_out", "", _of_leader("messages_out")),
     Field("bytes_out", "", _of_leader("bytes_out")),
+    Field("mirror_lag", "", _of_leader("mirror_lag"), "number", page="Lag"),
 )
 
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from liftbridge.cli.deferred import anyio, lc
+from liftbridge.cli.mirror import mirror_document, mirror_lines
 from liftbridge.cli.output import Output, plain, time_as_text
 from liftbridge.cli.partition_fields import partition_document, partition_table
 from liftbridge.cli.stream_contents import Partition, partitions_of
@@ -48,6 +49,7 @@ async def show(options: argparse.Namespace, client: lc.Client, output: Output) -
                 "created": info.creation_timestamp,
                 "partitions": [partition_document(partition) for partition in partitions],
                 "bytes": _size_of(partitions),
+                "mirror": mirror_document(info, partitions),
                 "settings": None if settings is None else settings_document(settings),
                 "readers": readers_document(await find_readers(client, info.name)),
             }
@@ -57,6 +59,8 @@ async def show(options: argparse.Namespace, client: lc.Client, output: Output) -
     output.line(f"stream   {plain(info.name)}")
     for subject in info.subjects:
         output.line(f"subject  {plain(subject)}")
+    for line in mirror_lines(info, partitions):
+        output.line(line)
     output.line(f"created  {time_as_text(info.creation_timestamp)}\n")
     output.table(*partition_table(partitions, people=output.terminal))
     output.line(f"\nsize     {'unknown' if size is None else size_text(size)}\n")

@@ -84,6 +84,10 @@ class PartitionContents:
     messages_out: float | None = None
     """Messages per second that the leader sent to subscribers in the last minute or two."""
     bytes_out: float | None = None
+    mirror_lag: int | None = None
+    """In a mirror: the offsets that its source has committed and it has not. None while it does not copy."""
+    mirror_time: int | None = None
+    """In a mirror: it has everything that its source had at this time, in ns; 0 if that is unknown."""
 
     @property
     def stored(self) -> int | None:

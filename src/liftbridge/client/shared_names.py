@@ -21,6 +21,7 @@ from liftbridge.client.cluster_groups import (
     ResetPosition,
     ResetTarget,
 )
+from liftbridge.client.cluster_mirrors import CreatedMirror, PromotedPartition
 from liftbridge.client.cluster_queues import OpenJob, QueueDescription, QueuePartition, RetriedJobs
 from liftbridge.client.cluster_readers import OpenSubscription, StreamReaders
 from liftbridge.client.cluster_streams import (
@@ -43,6 +44,7 @@ from liftbridge.client.values import (
     GroupInfo,
     Message,
     Metadata,
+    MirrorInfo,
     Outgoing,
     PartitionInfo,
     Progress,
@@ -74,6 +76,9 @@ __all__ = [
     "Metadata",
     "Broker",
     "StreamInfo",
+    "MirrorInfo",
+    "CreatedMirror",
+    "PromotedPartition",
     "PartitionInfo",
     "EventTimestamps",
     "GroupInfo",

@@ -434,7 +434,7 @@ class Subscription:
         if info.paused:
             # The leader of a paused partition does not answer for it, and nothing is added to it.
             return info.newest_offset if info.newest_offset >= 0 else None
-        if info.readonly and wanted.start == "new":
+        if info.readonly and wanted.start == "new" and not (await self._router.stream(wanted.stream)).mirror:
             return None  # beyond the end of what has ended there is no offset to ask for
         return (
             await leader_info(self._router, wanted.stream, wanted.partition, options.timeout)

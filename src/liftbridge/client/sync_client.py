@@ -345,6 +345,8 @@ class Cluster(_Facade[cluster.Cluster]):
     queues = _blocking(cluster.Cluster.queues)
     retry_dead_jobs = _blocking(cluster.Cluster.retry_dead_jobs)
     purge_queue = _blocking(cluster.Cluster.purge_queue)
+    create_mirror = _blocking(cluster.Cluster.create_mirror)
+    promote_mirror = _blocking(cluster.Cluster.promote_mirror)
     begin_restore = _blocking(cluster.Cluster.begin_restore)
     export_stream = _blocking(cluster.Cluster.export_stream)
     restore_messages = _blocking(cluster.Cluster.restore_messages)

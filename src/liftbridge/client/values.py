@@ -196,6 +196,16 @@ class PartitionInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class MirrorInfo:
+    """What a mirror copies."""
+
+    source: str
+    """The name of the other cluster in the configuration of the servers."""
+    stream: str
+    """The name of the stream there."""
+
+
+@dataclass(frozen=True, slots=True)
 class StreamInfo:
     """A stream and its partitions by id."""
 
@@ -205,6 +215,8 @@ class StreamInfo:
     partitions: Mapping[int, PartitionInfo]
     more_subjects: tuple[str, ...] = ()
     """What it records besides `subject`."""
+    mirror: MirrorInfo | None = field(default=None, kw_only=True)
+    """None for an ordinary stream. The partitions of a mirror are read-only, but they grow."""
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -291,6 +303,7 @@ def metadata_of(response: Any) -> Metadata:
                 subject=entry.subject,
                 more_subjects=tuple(entry.moreSubjects),
                 creation_timestamp=entry.creationTimestamp,
+                mirror=MirrorInfo(entry.mirrorSource, entry.mirrorStream) if entry.mirrorSource else None,
                 partitions={number: partition_of(entry.partitions[number]) for number in entry.partitions},
             )
             for entry in response.streamMetadata

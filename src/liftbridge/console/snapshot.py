@@ -19,6 +19,7 @@ from liftbridge import client as lc
 from liftbridge.client import (
     ClusterStatus,
     Metadata,
+    MirrorInfo,
     PartitionContents,
     PartitionInfo,
     Problem,
@@ -64,6 +65,8 @@ class StreamSummary:
     problem: Problem | None
     """The worst one."""
     settings: StreamSettings | None
+    mirror: MirrorInfo | None = None
+    mirror_lag: int | None = None
 
     @property
     def known_rate_in(self) -> float | None:
@@ -225,6 +228,8 @@ def summary_of(
         readonly=sum(partition.readonly for partition in partitions),
         problem=next(iter(failing), None) or next(filter(None, problems), None),
         settings=None if described is None else described.settings,
+        mirror=info.mirror,
+        mirror_lag=_sum(each.mirror_lag for each in contents),
     )
 
 

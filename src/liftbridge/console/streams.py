@@ -11,7 +11,7 @@ from datetime import timedelta
 from typing import Any
 
 from liftbridge import client as lc
-from liftbridge.cli.partition_fields import FIELDS
+from liftbridge.cli.partition_fields import FIELDS, Field
 from liftbridge.cli.stream_contents import partition_of, problem_document
 from liftbridge.cli.stream_settings import duration_text
 from liftbridge.client import PartitionInfo, StreamDescription, StreamSettings
@@ -54,6 +54,8 @@ def row_document(row: StreamSummary) -> dict[str, object]:
         "offline": row.offline,
         "paused": row.paused,
         "readonly": row.readonly,
+        "mirror": row.mirror
+        and {"source": row.mirror.source, "stream": row.mirror.stream, "lag": row.mirror_lag},
         "problem": None if row.problem is None else str(row.problem),
     }
 
@@ -153,8 +155,13 @@ def partition_documents(
     if troubled:
         every = [each for each in every if _special(snapshot, name, each)]
     rows = [_partition_document(snapshot, name, each) for each in every[first : first + count]]
-    columns = [{"title": field.page, "kind": field.kind} for field in _COLUMNS]
+    columns = [{"title": field.page, "kind": field.kind} for field in _columns(snapshot, name)]
     return {"found": len(every), "first": first, "columns": columns, "rows": rows}
+
+
+def _columns(snapshot: Snapshot, name: str) -> list[Field]:
+    is_mirror = snapshot.metadata.streams[name].mirror is not None
+    return [field for field in _COLUMNS if is_mirror or field.name != "mirror_lag"]
 
 
 def _special(snapshot: Snapshot, name: str, partition: PartitionInfo) -> bool:
@@ -179,7 +186,7 @@ def _partition_document(snapshot: Snapshot, name: str, partition: PartitionInfo)
         "first": contents.first_offset if told else None,
         "next": contents.next_offset if told else partition.newest_offset + 1,
         "messages": contents.stored,
-        "cells": [field.get(shown) for field in _COLUMNS],
+        "cells": [field.get(shown) for field in _columns(snapshot, name)],
         "in": snapshot.rates.get(key, 0.0),
         "newest": milliseconds(contents.newest_time or contents.last_received),
         "problem": None if problem is None else problem_document(problem),

@@ -26,6 +26,7 @@ from liftbridge.metadata.broker_operations import (
 )
 from liftbridge.metadata.brokers import Broker, BrokerState
 from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.metadata.mirror_operations import MirrorOperation
 from liftbridge.metadata.operations import AddPartitions, CreateStream, DeleteStream, JoinGroup, Operation
 from liftbridge.metadata.replica_operations import Balance, ChangeLeaders, Mode, ReassignPartitions
 from liftbridge.metadata.stream_operations import EditStream, PurgeStream
@@ -43,6 +44,8 @@ NUMBERS_LEVEL = 4
 MARKS_LEVEL = 4
 # From this level on, servers keep the state of queues and store their dead letters.
 QUEUES_LEVEL = 4
+# From this level on, streams may be mirrors.
+MIRRORS_LEVEL = 4
 
 # Every version supports the operations that are not listed.
 _LEVELS: dict[type[object], int] = {
@@ -57,6 +60,8 @@ _LEVELS: dict[type[object], int] = {
 
 def level_of(operation: Operation) -> int:
     """Return the feature level that a broker needs to apply an operation."""
+    if isinstance(operation, MirrorOperation) or (isinstance(operation, CreateStream) and operation.mirror):
+        return MIRRORS_LEVEL
     if isinstance(operation, RegisterBroker) and operation.returns:
         return 4  # earlier versions refuse a broker that was removed
     if isinstance(operation, JoinGroup) and (operation.instance or operation.replaced):

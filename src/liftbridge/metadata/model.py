@@ -134,6 +134,43 @@ class Partition(NamedTuple):
         return min(guarantees.min_isr, len(self.replicas) - (0 if left else len(self.adding)))
 
 
+class SourceCheck(NamedTuple):
+    """The result of comparing a partition of a mirror with its source.
+
+    Attributes:
+        partition: its id.
+        unclean_epoch: the last unclean election in the source that has lost nothing that the mirror has.
+        divergence: why the partition is not copied any more. Empty while it is.
+    """
+
+    partition: int
+    unclean_epoch: int = 0
+    divergence: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Mirror:
+    """What a mirror copies (`mirrors.py`). It has no address and no secret: each server has its own.
+
+    Attributes:
+        source: the name of the other cluster in the configuration of the servers.
+        stream: the name of the stream there.
+        creation_ns: when that stream was created. It tells it from a later one with the same name.
+        stopped: whether a promotion has begun. Nothing is copied from then on.
+        checks: of the partitions that have needed one, ordered by id.
+    """
+
+    source: str
+    stream: str
+    creation_ns: int
+    stopped: bool = False
+    checks: tuple[SourceCheck, ...] = ()
+
+    def check_of(self, partition_id: int) -> SourceCheck:
+        found = (each for each in self.checks if each.partition == partition_id)
+        return next(found, SourceCheck(partition_id))
+
+
 @dataclass(frozen=True, slots=True)
 class Stream:
     """A stream.
@@ -148,6 +185,8 @@ class Stream:
         partitions: by partition id.
         resume_all: whether a publish to one paused partition resumes them all.
         guarantees: the settings that elections depend on.
+        mirror: what it copies. None for an ordinary stream.
+        promoted_at: if it was a mirror, the next offsets of its partitions at the promotion.
         after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
         more_subjects: what it records besides `subject`, with the same rule for partitions.
     """
@@ -163,6 +202,8 @@ class Stream:
     guarantees: Guarantees = NO_MORE
     after_deletion: int = 0
     more_subjects: tuple[str, ...] = ()
+    mirror: Mirror | None = None
+    promoted_at: tuple[int, ...] = ()
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -220,6 +261,28 @@ def encode_settings(settings: StreamSettings) -> internal_pb2.StreamSettings:
 def decode_settings(message: internal_pb2.StreamSettings) -> StreamSettings:
     """Decode settings from `encode_settings`."""
     return StreamSettings(**{name: getattr(message, name) for name in FIELDS if message.HasField(name)})
+
+
+def encode_mirror(mirror: Mirror | None) -> internal_pb2.Mirror | None:
+    if mirror is None:
+        return None
+    return internal_pb2.Mirror(
+        source=mirror.source,
+        stream=mirror.stream,
+        creation_ns=mirror.creation_ns,
+        stopped=mirror.stopped,
+        checks=[internal_pb2.SourceCheck(**each._asdict()) for each in mirror.checks],
+    )
+
+
+def decode_mirror(message: internal_pb2.Mirror) -> Mirror | None:
+    """Decode the result of `encode_mirror`. An absent message has no source."""
+    if not message.source:
+        return None
+    checks = tuple(
+        SourceCheck(each.partition, each.unclean_epoch, each.divergence) for each in message.checks
+    )
+    return Mirror(message.source, message.stream, message.creation_ns, message.stopped, checks)
 
 
 def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:

@@ -18,15 +18,19 @@ from typing import TypeAlias
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.metadata import broker_operations, replica_operations, stream_operations
+from liftbridge.metadata import broker_operations, mirror_operations, replica_operations, stream_operations
 from liftbridge.metadata.broker_operations import BrokerOperation
+from liftbridge.metadata.mirror_operations import MirrorOperation
 from liftbridge.metadata.model import (
     NO_MORE,
     Guarantees,
+    Mirror,
     StreamSettings,
     decode_guarantees,
+    decode_mirror,
     decode_settings,
     encode_guarantees,
+    encode_mirror,
     encode_settings,
 )
 from liftbridge.metadata.operation_format import (
@@ -81,6 +85,7 @@ class CreateStream:
     partitions: tuple[Placement, ...]
     guarantees: Guarantees = NO_MORE
     more_subjects: tuple[str, ...] = ()
+    mirror: Mirror | None = None
 
     def encode(self) -> bytes:
         """Return the encoded operation."""
@@ -94,6 +99,7 @@ class CreateStream:
             settings=encode_settings(self.settings),
             partitions=_encode_placements(self.partitions),
             guarantees=encode_guarantees(self.guarantees),
+            mirror=encode_mirror(self.mirror),
         )
         return envelope(internal_pb2.CREATE_STREAM, body)
 
@@ -312,6 +318,7 @@ Operation: TypeAlias = (
     | AddPartitions
     | DeleteStream
     | StreamOperation
+    | MirrorOperation
     | PartitionOperation
     | GroupOperation
     | ClusterOperation
@@ -357,6 +364,7 @@ def _decode_create_stream(body: bytes) -> CreateStream:
         settings=decode_settings(message.settings),
         partitions=_decode_placements(message.partitions),
         guarantees=decode_guarantees(message.guarantees),
+        mirror=decode_mirror(message.mirror),
     )
 
 
@@ -448,6 +456,7 @@ _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     internal_pb2.LEAVE_GROUP: _decode_leave_group,
     internal_pb2.CHANGE_GROUP_COORDINATOR: _decode_change_group_coordinator,
     **stream_operations.DECODERS,
+    **mirror_operations.DECODERS,
     **replica_operations.DECODERS,
     **broker_operations.DECODERS,
 }

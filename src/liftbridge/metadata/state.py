@@ -29,19 +29,23 @@ from typing import TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from liftbridge.metadata import mirrors
 from liftbridge.metadata.broker_operations import BrokerOperation, MarkBroker
 from liftbridge.metadata.brokers import Broker, Brokers
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.features import COMPARISON_LEVEL, FEATURE_LEVEL, check_level, level_of
 from liftbridge.metadata.groups import Group, Groups
+from liftbridge.metadata.mirror_operations import MirrorOperation
 from liftbridge.metadata.model import (
     NEVER,
     Partition,
     Stream,
     Times,
     decode_guarantees,
+    decode_mirror,
     decode_settings,
     encode_guarantees,
+    encode_mirror,
     encode_settings,
 )
 from liftbridge.metadata.operations import (
@@ -52,6 +56,7 @@ from liftbridge.metadata.operations import (
     GroupOperation,
     Operation,
     OperationError,
+    SetStreamReadonly,
     decode_stream_id,
 )
 from liftbridge.metadata.pausing import PartitionsOperation, changed, chosen_partitions, no_such_partition
@@ -199,6 +204,8 @@ class ClusterState:
             self._check_delete(operation)
         elif isinstance(operation, StreamOperation):
             check_change(self._same_stream(operation), operation)
+        elif isinstance(operation, MirrorOperation):
+            mirrors.check_change(self._same_stream(operation), operation)
         elif isinstance(operation, BrokerOperation):
             self._brokers.check(operation, self._hosts(operation.broker))
             if isinstance(operation, MarkBroker):
@@ -237,6 +244,9 @@ class ClusterState:
             self._groups.stream_changed(index, operation.name, self._streams)
         elif isinstance(operation, StreamOperation):
             outcome = changed_stream(index, self._streams[operation.name], operation)
+            self._replace(outcome)
+        elif isinstance(operation, MirrorOperation):
+            outcome = mirrors.changed(index, self._streams[operation.name], operation)
             self._replace(outcome)
         elif isinstance(operation, ClusterOperation):
             outcome = self._apply_to_cluster(index, operation)
@@ -365,10 +375,14 @@ class ClusterState:
         self._same_stream(operation)
 
     def _check_partitions(self, operation: PartitionsOperation) -> None:
-        chosen_partitions(self._same_stream(operation), operation.partitions)
+        stream = self._same_stream(operation)
+        chosen_partitions(stream, operation.partitions)
+        if isinstance(operation, SetStreamReadonly) and not operation.readonly:
+            mirrors.refuse_mirror(stream, "it cannot be made writable")
 
     def _same_stream(
-        self, operation: PartitionsOperation | StreamOperation | AddPartitions | DeleteStream
+        self,
+        operation: PartitionsOperation | StreamOperation | MirrorOperation | AddPartitions | DeleteStream,
     ) -> Stream:
         """Return the stream that an operation means, and not a later one of the same name."""
         stream = self.stream(operation.name)
@@ -377,7 +391,7 @@ class ClusterState:
         return stream
 
     def _created(self, index: int, operation: CreateStream) -> Stream:
-        return Stream(
+        stream = Stream(
             name=operation.name,
             subject=operation.subject,
             more_subjects=operation.more_subjects,
@@ -389,6 +403,7 @@ class ClusterState:
             guarantees=operation.guarantees,
             after_deletion=self._deletions.get(operation.name, 0),
         )
+        return stream if operation.mirror is None else mirrors.created(stream, operation.mirror)
 
     def _placed(self, index: int, placements: Sequence[Placement], first: int) -> tuple[Partition, ...]:
         """Return new partitions with ids from `first` on."""
@@ -501,6 +516,8 @@ def _encode_stream(stream: Stream) -> internal_pb2.StreamState:
             for partition in stream.partitions
         ],
         resume_all=stream.resume_all,
+        mirror=encode_mirror(stream.mirror),
+        promoted_at=stream.promoted_at,
         guarantees=encode_guarantees(stream.guarantees),
         after_deletion=stream.after_deletion,
     )
@@ -539,6 +556,8 @@ def _decode_stream(message: internal_pb2.StreamState) -> Stream:
             for partition_id, partition in enumerate(message.partitions)
         ),
         resume_all=message.resume_all,
+        mirror=decode_mirror(message.mirror),
+        promoted_at=tuple(message.promoted_at),
         guarantees=decode_guarantees(message.guarantees),
         after_deletion=message.after_deletion,
     )

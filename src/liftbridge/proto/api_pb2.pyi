@@ -277,7 +277,7 @@ class Broker(_message.Message):
     def __init__(self, id: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., partitionCount: _Optional[int] = ..., leaderCount: _Optional[int] = ...) -> None: ...
 
 class StreamMetadata(_message.Message):
-    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp", "moreSubjects")
+    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp", "moreSubjects", "mirrorSource", "mirrorStream")
     class Error(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         OK: _ClassVar[StreamMetadata.Error]
@@ -297,13 +297,17 @@ class StreamMetadata(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     CREATIONTIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    MIRRORSOURCE_FIELD_NUMBER: _ClassVar[int]
+    MIRRORSTREAM_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     error: StreamMetadata.Error
     partitions: _containers.MessageMap[int, PartitionMetadata]
     creationTimestamp: int
     moreSubjects: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ...) -> None: ...
+    mirrorSource: str
+    mirrorStream: str
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., mirrorSource: _Optional[str] = ..., mirrorStream: _Optional[str] = ...) -> None: ...
 
 class ConsumerGroupMetadata(_message.Message):
     __slots__ = ("groupId", "error", "coordinator", "epoch")
@@ -332,7 +336,7 @@ class PartitionEventTimestamps(_message.Message):
     def __init__(self, firstTimestamp: _Optional[int] = ..., latestTimestamp: _Optional[int] = ...) -> None: ...
 
 class PartitionMetadata(_message.Message):
-    __slots__ = ("id", "leader", "replicas", "isr", "highWatermark", "newestOffset", "paused", "readonly", "messagesReceivedTimestamps", "pauseTimestamps", "readonlyTimestamps")
+    __slots__ = ("id", "leader", "replicas", "isr", "highWatermark", "newestOffset", "paused", "readonly", "messagesReceivedTimestamps", "pauseTimestamps", "readonlyTimestamps", "uncleanEpoch")
     ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -344,6 +348,7 @@ class PartitionMetadata(_message.Message):
     MESSAGESRECEIVEDTIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
     PAUSETIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
     READONLYTIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
+    UNCLEANEPOCH_FIELD_NUMBER: _ClassVar[int]
     id: int
     leader: str
     replicas: _containers.RepeatedScalarFieldContainer[str]
@@ -355,7 +360,8 @@ class PartitionMetadata(_message.Message):
     messagesReceivedTimestamps: PartitionEventTimestamps
     pauseTimestamps: PartitionEventTimestamps
     readonlyTimestamps: PartitionEventTimestamps
-    def __init__(self, id: _Optional[int] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., highWatermark: _Optional[int] = ..., newestOffset: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., messagesReceivedTimestamps: _Optional[_Union[PartitionEventTimestamps, _Mapping]] = ..., pauseTimestamps: _Optional[_Union[PartitionEventTimestamps, _Mapping]] = ..., readonlyTimestamps: _Optional[_Union[PartitionEventTimestamps, _Mapping]] = ...) -> None: ...
+    uncleanEpoch: int
+    def __init__(self, id: _Optional[int] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., highWatermark: _Optional[int] = ..., newestOffset: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., messagesReceivedTimestamps: _Optional[_Union[PartitionEventTimestamps, _Mapping]] = ..., pauseTimestamps: _Optional[_Union[PartitionEventTimestamps, _Mapping]] = ..., readonlyTimestamps: _Optional[_Union[PartitionEventTimestamps, _Mapping]] = ..., uncleanEpoch: _Optional[int] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
     __slots__ = ("key", "value", "stream", "partition", "headers", "ackInbox", "correlationId", "ackPolicy", "expectedOffset", "producer", "number", "unacked", "age")

@@ -48,6 +48,12 @@ class ClusterServicer(purerpc.Servicer):
     async def RestoreMessages(self, input_message):
         raise NotImplementedError()
 
+    async def CreateMirror(self, input_message):
+        raise NotImplementedError()
+
+    async def PromoteMirror(self, input_message):
+        raise NotImplementedError()
+
     async def EditStream(self, input_message):
         raise NotImplementedError()
 
@@ -195,6 +201,24 @@ class ClusterServicer(purerpc.Servicer):
             )
         )
         service_obj.add_method(
+            "CreateMirror",
+            self.CreateMirror,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateMirrorRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateMirrorResponse,
+            )
+        )
+        service_obj.add_method(
+            "PromoteMirror",
+            self.PromoteMirror,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.PromoteMirrorRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.PromoteMirrorResponse,
+            )
+        )
+        service_obj.add_method(
             "EditStream",
             self.EditStream,
             purerpc.RPCSignature(
@@ -339,6 +363,22 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.RestoreMessagesRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.RestoreMessagesResponse,
+            )
+        )
+        self.CreateMirror = self._client.get_method_stub(
+            "CreateMirror",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateMirrorRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateMirrorResponse,
+            )
+        )
+        self.PromoteMirror = self._client.get_method_stub(
+            "PromoteMirror",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.PromoteMirrorRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.PromoteMirrorResponse,
             )
         )
         self.EditStream = self._client.get_method_stub(

@@ -255,7 +255,7 @@ class PartitionProblem(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., problem: _Optional[_Union[Problem, _Mapping]] = ...) -> None: ...
 
 class StreamDescription(_message.Message):
-    __slots__ = ("stream", "partitions", "first", "next", "high_watermark", "received", "stream_id", "bytes", "oldest_time", "newest_time", "messages_in", "bytes_in", "messages_out", "bytes_out", "settings")
+    __slots__ = ("stream", "partitions", "first", "next", "high_watermark", "received", "stream_id", "bytes", "oldest_time", "newest_time", "messages_in", "bytes_in", "messages_out", "bytes_out", "settings", "mirror_lag", "mirror_time")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
@@ -271,6 +271,8 @@ class StreamDescription(_message.Message):
     MESSAGES_OUT_FIELD_NUMBER: _ClassVar[int]
     BYTES_OUT_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_LAG_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_TIME_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partitions: _containers.RepeatedScalarFieldContainer[int]
     first: _containers.RepeatedScalarFieldContainer[int]
@@ -286,7 +288,9 @@ class StreamDescription(_message.Message):
     messages_out: _containers.RepeatedScalarFieldContainer[float]
     bytes_out: _containers.RepeatedScalarFieldContainer[float]
     settings: StreamSettings
-    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ...) -> None: ...
+    mirror_lag: _containers.RepeatedScalarFieldContainer[int]
+    mirror_time: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., mirror_lag: _Optional[_Iterable[int]] = ..., mirror_time: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
     __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "own")
@@ -609,6 +613,58 @@ class ExportStreamResponse(_message.Message):
     last: bytes
     problem: str
     def __init__(self, definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., cursors: _Optional[_Iterable[_Union[StreamCursor, _Mapping]]] = ..., last: _Optional[bytes] = ..., problem: _Optional[str] = ...) -> None: ...
+
+class CreateMirrorRequest(_message.Message):
+    __slots__ = ("stream", "source", "source_stream", "subject", "replication_factor", "settings")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_STREAM_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    source: str
+    source_stream: str
+    subject: str
+    replication_factor: int
+    settings: StreamSettings
+    def __init__(self, stream: _Optional[str] = ..., source: _Optional[str] = ..., source_stream: _Optional[str] = ..., subject: _Optional[str] = ..., replication_factor: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ...) -> None: ...
+
+class CreateMirrorResponse(_message.Message):
+    __slots__ = ("source", "partitions", "replication_factor", "subject")
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    source: str
+    partitions: int
+    replication_factor: int
+    subject: str
+    def __init__(self, source: _Optional[str] = ..., partitions: _Optional[int] = ..., replication_factor: _Optional[int] = ..., subject: _Optional[str] = ...) -> None: ...
+
+class PromoteMirrorRequest(_message.Message):
+    __slots__ = ("stream", "catch_up_ms")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    CATCH_UP_MS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    catch_up_ms: int
+    def __init__(self, stream: _Optional[str] = ..., catch_up_ms: _Optional[int] = ...) -> None: ...
+
+class PromotedPartition(_message.Message):
+    __slots__ = ("partition", "last_offset", "missing")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    LAST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    last_offset: int
+    missing: int
+    def __init__(self, partition: _Optional[int] = ..., last_offset: _Optional[int] = ..., missing: _Optional[int] = ...) -> None: ...
+
+class PromoteMirrorResponse(_message.Message):
+    __slots__ = ("partitions",)
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    partitions: _containers.RepeatedCompositeFieldContainer[PromotedPartition]
+    def __init__(self, partitions: _Optional[_Iterable[_Union[PromotedPartition, _Mapping]]] = ...) -> None: ...
 
 class BeginRestoreRequest(_message.Message):
     __slots__ = ("definition", "restore_id")

@@ -18,6 +18,9 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ADD_PARTITIONS: _ClassVar[OperationKind]
     EDIT_STREAM: _ClassVar[OperationKind]
     PURGE_STREAM: _ClassVar[OperationKind]
+    CHECK_MIRROR: _ClassVar[OperationKind]
+    STOP_MIRROR: _ClassVar[OperationKind]
+    PROMOTE_MIRROR: _ClassVar[OperationKind]
     ALTER_ISR: _ClassVar[OperationKind]
     CHANGE_LEADERS: _ClassVar[OperationKind]
     REASSIGN_PARTITIONS: _ClassVar[OperationKind]
@@ -42,6 +45,9 @@ SET_STREAM_READONLY: OperationKind
 ADD_PARTITIONS: OperationKind
 EDIT_STREAM: OperationKind
 PURGE_STREAM: OperationKind
+CHECK_MIRROR: OperationKind
+STOP_MIRROR: OperationKind
+PROMOTE_MIRROR: OperationKind
 ALTER_ISR: OperationKind
 CHANGE_LEADERS: OperationKind
 REASSIGN_PARTITIONS: OperationKind
@@ -137,7 +143,7 @@ class Guarantees(_message.Message):
     def __init__(self, min_isr: _Optional[int] = ..., unclean_election: bool = ..., synced: bool = ...) -> None: ...
 
 class CreateStream(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "guarantees", "more_subjects")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "guarantees", "more_subjects", "mirror")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -147,6 +153,7 @@ class CreateStream(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
     MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -156,7 +163,8 @@ class CreateStream(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[Placement]
     guarantees: Guarantees
     more_subjects: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
+    mirror: Mirror
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., more_subjects: _Optional[_Iterable[str]] = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ...) -> None: ...
 
 class AddPartitions(_message.Message):
     __slots__ = ("name", "stream_id", "first", "partitions")
@@ -553,7 +561,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "guarantees", "after_deletion", "more_subjects")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "guarantees", "after_deletion", "more_subjects")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -562,6 +570,8 @@ class StreamState(_message.Message):
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     RESUME_ALL_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_FIELD_NUMBER: _ClassVar[int]
+    PROMOTED_AT_FIELD_NUMBER: _ClassVar[int]
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
     AFTER_DELETION_FIELD_NUMBER: _ClassVar[int]
     MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
@@ -573,10 +583,85 @@ class StreamState(_message.Message):
     settings: StreamSettings
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionState]
     resume_all: bool
+    mirror: Mirror
+    promoted_at: _containers.RepeatedScalarFieldContainer[int]
     guarantees: Guarantees
     after_deletion: int
     more_subjects: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Mirror(_message.Message):
+    __slots__ = ("source", "stream", "creation_ns", "stopped", "checks")
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    CREATION_NS_FIELD_NUMBER: _ClassVar[int]
+    STOPPED_FIELD_NUMBER: _ClassVar[int]
+    CHECKS_FIELD_NUMBER: _ClassVar[int]
+    source: str
+    stream: str
+    creation_ns: int
+    stopped: bool
+    checks: _containers.RepeatedCompositeFieldContainer[SourceCheck]
+    def __init__(self, source: _Optional[str] = ..., stream: _Optional[str] = ..., creation_ns: _Optional[int] = ..., stopped: bool = ..., checks: _Optional[_Iterable[_Union[SourceCheck, _Mapping]]] = ...) -> None: ...
+
+class SourceCheck(_message.Message):
+    __slots__ = ("partition", "unclean_epoch", "divergence")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    UNCLEAN_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    DIVERGENCE_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    unclean_epoch: int
+    divergence: str
+    def __init__(self, partition: _Optional[int] = ..., unclean_epoch: _Optional[int] = ..., divergence: _Optional[str] = ...) -> None: ...
+
+class CheckMirror(_message.Message):
+    __slots__ = ("name", "stream_id", "check")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    check: SourceCheck
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., check: _Optional[_Union[SourceCheck, _Mapping]] = ...) -> None: ...
+
+class StopMirror(_message.Message):
+    __slots__ = ("name", "stream_id")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ...) -> None: ...
+
+class PromoteMirror(_message.Message):
+    __slots__ = ("name", "stream_id", "next_offsets", "leader_epochs")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    NEXT_OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    next_offsets: _containers.RepeatedScalarFieldContainer[int]
+    leader_epochs: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., next_offsets: _Optional[_Iterable[int]] = ..., leader_epochs: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class MirrorEnds(_message.Message):
+    __slots__ = ("ends",)
+    class End(_message.Message):
+        __slots__ = ("partition", "leader_epoch", "next_offset", "committed", "source_end")
+        PARTITION_FIELD_NUMBER: _ClassVar[int]
+        LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+        NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+        COMMITTED_FIELD_NUMBER: _ClassVar[int]
+        SOURCE_END_FIELD_NUMBER: _ClassVar[int]
+        partition: int
+        leader_epoch: int
+        next_offset: int
+        committed: int
+        source_end: int
+        def __init__(self, partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: _Optional[int] = ..., source_end: _Optional[int] = ...) -> None: ...
+    ENDS_FIELD_NUMBER: _ClassVar[int]
+    ends: _containers.RepeatedCompositeFieldContainer[MirrorEnds.End]
+    def __init__(self, ends: _Optional[_Iterable[_Union[MirrorEnds.End, _Mapping]]] = ...) -> None: ...
 
 class GroupSubscription(_message.Message):
     __slots__ = ("stream", "partitions")

@@ -184,9 +184,11 @@ async def test_method_missing_in_the_authorization_table_is_denied(tmp_path):
 @pytest.mark.parametrize("method", CLUSTER_RPCS)
 async def test_operators_need_the_action_of_the_same_name(tmp_path, method):
     context = call(CLUSTER + method)
-    message = SimpleNamespace(stream="*", add_subjects=[])
-    assert authorizer(tmp_path, f"p, joe, *, {method}").admit(context, message, lambda status: None) is None
-    others = [f"p, joe, *, {other}" for other in CLUSTER_RPCS if other != method]
+    message = SimpleNamespace(stream="*", add_subjects=[], source="*", subject="")
+    also = ["p, joe, *, CreateStream"] if method == "CreateMirror" else []
+    allowing = authorizer(tmp_path, f"p, joe, *, {method}", *also)
+    assert allowing.admit(context, message, lambda status: None) is None
+    others = [*also, *(f"p, joe, *, {other}" for other in CLUSTER_RPCS if other != method)]
     with pytest.raises(RpcFailedError, match=f"not authorized to call {method} on resource"):
         authorizer(tmp_path, *others).admit(context, message, lambda status: None)
 

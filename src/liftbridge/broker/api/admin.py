@@ -26,6 +26,7 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.metadata.balance import plan
 from liftbridge.metadata.broker_operations import Mark, MarkBroker
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
+from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.metadata.moves import Move, placed_by_hand, resized
 from liftbridge.metadata.operations import AddPartitions
@@ -232,6 +233,7 @@ class ClusterAdmin:
 
         def operation(state: ClusterState) -> AddPartitions | None:
             stream = state.stream(name)
+            refuse_mirror(stream, "it gets new partitions from its source")
             check_add_partitions(name, stream.subject, partitions)
             first = len(stream.partitions)
             if partitions < first:

@@ -55,6 +55,7 @@ from liftbridge.broker.parts import Parts
 from liftbridge.grpc_messages import message_frame
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.groups import check_ids
+from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import Stream, settings_of_request, subjects_of_request
 from liftbridge.metadata.validation import RESERVED_NAMES, belongs_to_servers, check_publish_subject, shown
 from liftbridge.proto import api_grpc, api_pb2
@@ -377,6 +378,7 @@ class ApiServicer(api_grpc.APIServicer):
                 f"No such partition: stream {shown(message.stream)} has no partition {message.partition}",
             )
         if stream.partitions[message.partition].readonly:
+            refuse_mirror(stream, "it is readonly")
             raise _readonly(stream.name, message.partition)
         route = self._streams.routes.get(message.stream.encode())
         if route is not None and route.check_offsets and message.ackPolicy == api_pb2.NONE:

@@ -15,7 +15,9 @@ from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import ServerHealth
 from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.api.stream_readers import StreamReaders
+from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
 from liftbridge.metadata.errors import invalid
@@ -43,6 +45,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._groups = groups
         self._readers = readers
         self._restoring = restoring
+        self._mirrors = parts[Mirrors]
         self._streams = streams
 
     async def Status(
@@ -139,6 +142,18 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> cluster_pb2.RestoreMessagesResponse:
         next_offset = await self._restoring.store(input_message)
         return cluster_pb2.RestoreMessagesResponse(next_offset=next_offset)
+
+    async def CreateMirror(
+        self, input_message: cluster_pb2.CreateMirrorRequest, request: Request
+    ) -> cluster_pb2.CreateMirrorResponse:
+        return await self._mirrors.creation.create(input_message, requested_settings(input_message.settings))
+
+    async def PromoteMirror(
+        self, input_message: cluster_pb2.PromoteMirrorRequest, request: Request
+    ) -> cluster_pb2.PromoteMirrorResponse:
+        return cluster_pb2.PromoteMirrorResponse(
+            partitions=await self._mirrors.promotion.promote(input_message)
+        )
 
     async def EditStream(
         self, input_message: cluster_pb2.EditStreamRequest, request: Request

@@ -167,7 +167,16 @@ class MetadataResponses:
 class _Encoded:
     """The last encoded form of a stream."""
 
-    __slots__ = ("_entry", "_head", "_models", "_more_subjects", "_partitions", "_seen", "_stream_id")
+    __slots__ = (
+        "_entry",
+        "_head",
+        "_mirror",
+        "_models",
+        "_more_subjects",
+        "_partitions",
+        "_seen",
+        "_stream_id",
+    )
 
     def __init__(self, stream: Stream) -> None:
         self._stream_id = stream.stream_id
@@ -178,6 +187,12 @@ class _Encoded:
             moreSubjects=stream.more_subjects,
             creationTimestamp=stream.creation_ns,
         ).SerializeToString()
+        self._mirror = stream.mirror
+        if stream.mirror is not None:
+            copied = api_pb2.StreamMetadata(
+                mirrorSource=stream.mirror.source, mirrorStream=stream.mirror.stream
+            )
+            self._head += copied.SerializeToString()
         # By partition id: the encoded values, the part that depends only on the metadata, and the whole
         # entry.
         self._seen: list[object] = []
@@ -187,7 +202,8 @@ class _Encoded:
 
     def describes(self, stream: Stream) -> bool:
         """Whether a stream differs from the encoded one only in its partitions."""
-        return self._stream_id == stream.stream_id and self._more_subjects == stream.more_subjects
+        same = self._stream_id == stream.stream_id and self._more_subjects == stream.more_subjects
+        return same and self._mirror is stream.mirror
 
     def look_at(self, model: PartitionModel, partition: Partition | None) -> bool:
         """Encode a partition if it has changed, and return whether it has. Call this in the order of the
@@ -279,6 +295,7 @@ def _describe_model(entry: api_pb2.PartitionMetadata, model: PartitionModel) -> 
     entry.isr.extend(model.isr)
     entry.paused = model.paused
     entry.readonly = model.readonly
+    entry.uncleanEpoch = model.unclean_epoch
     entry.messagesReceivedTimestamps.SetInParent()
     # These fields are present but empty while the partition was never paused or readonly.
     entry.pauseTimestamps.SetInParent()

@@ -32,17 +32,17 @@ from collections.abc import Iterable
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge._wire import ttl_of
 from liftbridge.broker.api.partition_offsets import Describe
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
-from liftbridge.log import BatchBuilder, LogError
+from liftbridge.log import LogError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
+from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import (
     Stream,
     Times,
@@ -60,11 +60,6 @@ from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 LEADERS_SECONDS = 10.0
 # How often a stream is created again because a message has slipped in.
 ATTEMPTS = 5
-BATCH_BYTES = 256 << 10
-# The largest number of offsets that a partition may leave out between two messages.
-MOST_LEFT_OUT = 1 << 36
-# Headers that the server adds to what it sends.
-_ADDED = ("subject", "reply")
 
 _logger = logging.getLogger(__name__)
 
@@ -93,7 +88,8 @@ class Restoring:
         stream = self._controller.state.stream(request.stream)
         response = cluster_pb2.ExportStreamResponse(
             definition=_definition(stream).SerializeToString(deterministic=True),
-            readonly=[partition.id for partition in stream.partitions if partition.readonly],
+            # The backup of a mirror is that of an ordinary stream.
+            readonly=[each.id for each in stream.partitions if each.readonly and stream.mirror is None],
         )
         cursors = self._controller.state.streams.get(CURSORS_STREAM)
         partitions = range(0 if cursors is None else len(cursors.partitions))
@@ -214,7 +210,10 @@ class Restoring:
                 await leading.wait_committed()
                 if leading.ended:
                     raise _not_leading(partition)
-            self._append(partition, leading, messages, request.next_offset)
+            try:
+                append_copies(leading, data.log, messages, request.next_offset)
+            except (OSError, LogError) as error:
+                raise _not_stored(partition, error) from error
         await leading.wait_committed()
         if leading.ended:
             raise _not_leading(partition)
@@ -225,6 +224,7 @@ class Restoring:
         if name in RESERVED_NAMES:
             raise invalid(f"stream {name!r} belongs to the servers, and cannot be restored")
         stream = self._controller.state.stream(name)
+        refuse_mirror(stream, "nothing can be restored into it")
         if not 0 <= number < len(stream.partitions):
             raise no_such_partition(stream, number)
         if stream.partitions[number].paused:
@@ -238,33 +238,6 @@ class Restoring:
             text = f"Server not partition leader: {leader} leads partition {number} of stream {name!r}"
             raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
         return partition
-
-    def _append(
-        self, partition: Partition, leading: Leading, messages: Iterable[api_pb2.Message], next_offset: int
-    ) -> None:
-        """Append the messages that the log does not have, in batches without gaps."""
-        data, builder = partition.data, BatchBuilder()
-        base = expected = data.log.next_offset
-        try:
-            for message in messages:
-                if message.offset < expected:
-                    continue
-                if message.offset > expected or builder.size >= BATCH_BYTES:
-                    if builder.count:
-                        leading.restore(builder, base)
-                    base = expected = message.offset
-                    _check_gap(data.log.next_offset, base)
-                _add(builder, message)
-                expected += 1
-            if builder.count:
-                leading.restore(builder, base)
-            if next_offset > data.log.next_offset:
-                _check_gap(data.log.next_offset, next_offset)
-                leading.restore(builder, next_offset)
-        except (OSError, LogError) as error:
-            raise _not_stored(partition, error) from error
-        except ValueError as error:
-            raise invalid(f"a message cannot be stored: {error}") from error
 
 
 def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
@@ -303,32 +276,6 @@ def _messages_of(encoded: Iterable[bytes]) -> list[api_pb2.Message]:
             raise invalid(f"offset {message.offset} comes behind offset {last}; offsets must ascend")
         last = message.offset
     return messages
-
-
-def _add(builder: BatchBuilder, message: api_pb2.Message) -> None:
-    """Add a message to a batch, as its leader had stored it."""
-    headers, ttl = b"", 0
-    if not all(name in _ADDED for name in message.headers):  # most messages have no others
-        own = {name: value for name, value in message.headers.items() if name not in _ADDED}
-        headers = api_pb2.Message(headers=own).SerializeToString(deterministic=True)
-        ttl = max(ttl_of(name, value) for name, value in own.items())
-    key = message.key or None
-    builder.add_record(
-        # With a key, no value deletes the key.
-        value=None if key and not message.value else message.value,
-        timestamp=message.timestamp,
-        subject=message.subject.encode(),
-        reply=message.replySubject.encode(),
-        key=key,
-        headers=headers,
-        expiry=message.timestamp + ttl if ttl else 0,
-    )
-
-
-def _check_gap(before: int, offset: int) -> None:
-    if offset - before > MOST_LEFT_OUT:
-        missing = offset - before
-        raise invalid(f"{missing} offsets are missing before offset {offset}, more than {MOST_LEFT_OUT}")
 
 
 def _not_stored(partition: Partition, error: Exception) -> RpcFailedError:

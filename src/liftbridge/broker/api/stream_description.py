@@ -32,6 +32,11 @@ async def add_partition(entry: cluster_pb2.StreamDescription, partition: Partiti
     entry.bytes.append(data.log.size_bytes if data.is_open else UNKNOWN)
     entry.oldest_time.append(oldest)
     entry.newest_time.append(newest)
+    if partition.stream.mirror is not None:
+        progress = None if partition.leading is None else partition.leading.mirror
+        lag = None if progress is None else progress.lag(data.high_watermark)
+        entry.mirror_lag.append(UNKNOWN if lag is None else lag)
+        entry.mirror_time.append(UNKNOWN if progress is None else progress.complete_ns)
     now = time.monotonic()
     for meter, messages, size in (
         (data.stored, entry.messages_in, entry.bytes_in),

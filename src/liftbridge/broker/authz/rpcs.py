@@ -180,6 +180,15 @@ QUEUE_RPCS = {
     "RetryDeadJobs": Rpc((Check("RetryDeadJobs", field="stream"),)),
     "PurgeQueue": Rpc((Check("PurgeQueue", field="stream"),)),
 }
+# The login of the servers can read streams that the client cannot, so each source needs a right.
+CLUSTER_RPCS["CreateMirror"] = Rpc(
+    (
+        Check("CreateMirror", field="source"),
+        Check(CREATE_STREAM, field="stream"),
+        Check(RECORD_SUBJECT, field="subject", if_given=True),
+    )
+)
+CLUSTER_RPCS["PromoteMirror"] = Rpc((Check("PromoteMirror", field="stream"),))
 
 RPCS = {
     service + method: rpc

@@ -220,6 +220,13 @@ class QueuesConfig:
 
 
 @dataclass(frozen=True)
+class MirrorsConfig:
+    """`mirrors.*`: the other clusters whose streams may be mirrored."""
+
+    sources_file: Path | None = _option(values.file_path(), None)
+
+
+@dataclass(frozen=True)
 class TelemetryConfig:
     """`telemetry.*`: accepted so that existing files load. This server never sends telemetry."""
 
@@ -285,6 +292,7 @@ class Config:
     cursors: CursorsConfig = field(default_factory=CursorsConfig)
     groups: GroupsConfig = field(default_factory=GroupsConfig)
     queues: QueuesConfig = field(default_factory=QueuesConfig)
+    mirrors: MirrorsConfig = field(default_factory=MirrorsConfig)
     telemetry: TelemetryConfig = field(default_factory=TelemetryConfig)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     http: HttpConfig = field(default_factory=HttpConfig)

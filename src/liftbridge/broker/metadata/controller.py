@@ -58,7 +58,7 @@ from liftbridge.metadata import operations
 from liftbridge.metadata.broker_operations import RegisterBroker
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.features import check_level, is_known
-from liftbridge.metadata.model import NO_MORE, Guarantees, Stream, StreamSettings
+from liftbridge.metadata.model import NO_MORE, Guarantees, Mirror, Stream, StreamSettings
 from liftbridge.metadata.operations import CreateStream, DeleteStream, Operation, OperationError
 from liftbridge.metadata.placement import Placement, place
 from liftbridge.metadata.state import ClusterState, Outcome, SnapshotError
@@ -439,12 +439,13 @@ class Controller:
         settings: StreamSettings | None = None,
         stream_id: uuid.UUID | None = None,
         more_subjects: Sequence[str] = (),
+        mirror: Mirror | None = None,
     ) -> Stream:
         """Create a stream for a client.
 
         `stream_id` is a UUID that no stream has had; None for a random one. The other arguments are the
         fields of CreateStreamRequest, 0 or empty if not set. Returns the stream. Raises MetadataError:
-        INVALID_ARGUMENT, FAILED_PRECONDITION, ALREADY_EXISTS, INTERNAL.
+        INVALID_ARGUMENT, FAILED_PRECONDITION, ALREADY_EXISTS, INTERNAL. With `mirror`, the stream is one.
         """
         settings = settings or StreamSettings()
         partitions = check_create_stream(
@@ -474,6 +475,7 @@ class Controller:
                 stream_id=stream_id,
                 more_subjects=more_subjects,
             )
+            operation = replace(operation, mirror=mirror)
             if settings.dedup_window_ms is not None or not self._dedup_window_ms:
                 return operation
             # The stream keeps the default, because earlier streams have none.

@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.metadata.broker_operations import MarkBroker, RegisterBroker
 from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.metadata.mirror_operations import CheckMirror, PromoteMirror, StopMirror
 from liftbridge.metadata.operations import (
     CreateStream,
     DeleteStream,
@@ -45,6 +46,9 @@ _REPEATABLE = (
     SetStreamReadonly,
     EditStream,
     PurgeStream,
+    CheckMirror,
+    StopMirror,
+    PromoteMirror,
     RegisterBroker,
     MarkBroker,
     Balance,

@@ -138,6 +138,8 @@ class AutoPause:
 
 
 def _kept_awake(partition: Partition) -> bool:
+    if partition.stream.mirror is not None:
+        return True  # no publisher would resume it
     return partition.settings.auto_pause_disable_if_subscribers and partition.subscribers > 0
 
 

@@ -38,6 +38,7 @@ from liftbridge._wire import NatsParser, PartitionSink, ProtocolError
 from liftbridge.broker.datadir.free_space import write_trial
 from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem
 from liftbridge.broker.partitions.ack_latency import TimedBatch
+from liftbridge.broker.partitions.mirror_progress import MirrorProgress
 from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import Role
@@ -64,6 +65,7 @@ class Leading(Role):
     Attributes:
         followers: the other replicas. None without any.
         ended: whether messages are stored no more.
+        mirror: how far the leader of a mirror is. None in an ordinary stream.
     """
 
     __slots__ = (
@@ -83,6 +85,7 @@ class Leading(Role):
         "_timed",
         "ended",
         "followers",
+        "mirror",
     )
 
     def __init__(self, data: ReplicaLog) -> None:
@@ -98,6 +101,7 @@ class Leading(Role):
         self._ids_dropped = self._log.known.dropped
         self.ended = False
         self.followers: Followers | None = None
+        self.mirror = None if data.stream.mirror is None else MirrorProgress(self._log.last_timestamp)
         if len(data.model.replicas) > 1:
             self._lead_others()
         else:
@@ -266,7 +270,7 @@ class Leading(Role):
         if self.followers is not None:
             self.followers.end()
         self._ingest.resume_reads(self)
-        for source in (Source.SUBSCRIPTION, Source.MORE_SUBJECTS, Source.WRITES, Source.IDS):
+        for source in (Source.SUBSCRIPTION, Source.MORE_SUBJECTS, Source.WRITES, Source.IDS, Source.MIRROR):
             self._data.problems.set(source, None)
 
     def shrink_buffers(self) -> None:
@@ -424,7 +428,7 @@ class Leading(Role):
         self.restore(builder, self._log.next_offset)
         return True
 
-    # -- restoring a backup ------------------------------------------------------------------------------
+    # -- storing copies, of a backup or for a mirror -----------------------------------------------------
 
     async def begin_at(self, offset: int) -> None:
         """Let an empty log begin at an offset, while new messages are refused. Raises OSError, LogError."""
@@ -439,7 +443,7 @@ class Leading(Role):
         self._continue_behind()
 
     def restore(self, builder: BatchBuilder, offset: int) -> None:
-        """Append messages of a backup. New messages have to be refused meanwhile.
+        """Append messages of a backup or of another cluster. New messages have to be refused meanwhile.
 
         Arguments:
             builder: messages without gaps between them. Empty afterwards.
@@ -455,6 +459,7 @@ class Leading(Role):
             log.writer.append_gap(offset)
         if builder.count:
             log.writer.append(builder, data.model.leader_epoch)
+            data.stored.add(builder.count, size, data.active_at)
             builder.reset()
         if self.followers is not None:
             self.followers.appended(size)

@@ -292,6 +292,16 @@ class Partition:
         return "" if problem is None or problem.stores else str(problem)
 
     @property
+    def sealed(self) -> bool:
+        """Whether no more messages come. A mirror is readonly, too, but it grows."""
+        return self.model.readonly and self.stream.mirror is None
+
+    @property
+    def _records(self) -> bool:
+        """Whether its leader subscribes to NATS."""
+        return not self.replicates_only and self.stream.mirror is None
+
+    @property
     def closing(self) -> bool:
         """Whether `close` was called."""
         return self._closed is not None
@@ -452,7 +462,7 @@ class Partition:
         self._transition(Event.BEGINS, leading)
         leading.commit_stored()
         before = b""
-        if not self.replicates_only:
+        if self._records:
             key, predecessor = key_of(data), self._predecessor
             before, self._predecessor = held_messages.take_own(key), ""
             group = await held_messages.join(predecessor, key) if predecessor else ""
@@ -466,7 +476,7 @@ class Partition:
         data.active_at = time.monotonic()
         if self._state is State.OPENING:
             self._transition(Event.LEADS)
-            if not self.replicates_only:
+            if self._records:
                 text = "%s leads at offset %d on subject %s"
                 subjects = ", ".join(self.stream.partition_subjects(self.model.id))
                 role_changes.info(text, self, data.log.next_offset, subjects)
@@ -483,7 +493,7 @@ class Partition:
         """Without a usable log, receive messages only to send negative acks."""
         role = self.data.role
         # In a load-balance group, another member can store the messages.
-        if isinstance(role, Offline) and self._elected and not self.stream.group and not self.replicates_only:
+        if isinstance(role, Offline) and self._elected and not self.stream.group and self._records:
             await role.refuse(self._own_group)
 
     def _set_metadata(self, stream: Stream, model: PartitionModel) -> None:
@@ -544,6 +554,8 @@ class Partition:
 
     def _is_epoch_of(self, model: PartitionModel) -> bool:
         """Whether the leadership continues. Without other replicas, a new leader epoch changes nothing."""
+        if self.leading is not None and self.leading.mirror is not None and self.stream.mirror is None:
+            return False  # the mirror was promoted
         followers = None if self.leading is None else self.leading.followers
         return followers is None or followers.machine.epoch == model.leader_epoch
 

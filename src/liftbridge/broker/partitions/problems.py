@@ -85,5 +85,6 @@ class Problems:
             or own.get(Source.WRITES)
             or space
             or own.get(Source.METADATA)
+            or own.get(Source.MIRROR)
             or self._flaw
         )

@@ -111,7 +111,7 @@ async def resolve(
         due = start
         if request.startPosition == api_pb2.OFFSET:
             due = min(start, max(0, request.startOffset))
-    readonly_end = partition.model.readonly and request.stopPosition == api_pb2.STOP_ON_CANCEL
+    readonly_end = partition.sealed and request.stopPosition == api_pb2.STOP_ON_CANCEL
     if request.reverse:
         return replace(_reversed(partition, start, stop), replica=replica, scan=scan)
     if readonly_end:
@@ -270,7 +270,7 @@ async def _forward(
         if wanted.stop is not None:
             limit = min(limit, wanted.stop + 1)
         if offset >= limit:
-            if partition.model.readonly and offset > partition.data.written_offset:
+            if partition.sealed and offset > partition.data.written_offset:
                 raise _readonly_end()
             if scan is not None:
                 offset = await _wait_filtered(partition, scan, tail, offset)
@@ -354,7 +354,7 @@ class _Tail:
         partition, offset = self._partition, self.offset
         limit = partition.data.high_watermark + 1
         # In these cases the subscription ends, and its task has to send the reason.
-        if not _may_be_read(partition, replica=self._replica) or partition.model.readonly:
+        if not _may_be_read(partition, replica=self._replica) or partition.sealed:
             return False
         if offset < _begin(partition):
             return False  # the task reports what is missing

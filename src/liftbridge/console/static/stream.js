@@ -169,7 +169,8 @@ export function Stream({ at, session }) {
     return html`
       <p class="crumbs"><a href=${link("streams")}>Streams</a></p>
       <header class="page"><div><h1>${row.name} <${StreamMarks} row=${row} /></h1>
-        <p>Records <code>${row.subject}</code> in ${plural(row.partitions, "partition")}</p></div>
+        <p>${row.mirror ? html`Copies <code>${row.mirror.stream}</code> of ${row.mirror.source}` : html`Records <code>${row.subject}</code>`}
+          ${" "}in ${plural(row.partitions, "partition")}</p></div>
         ${!row.internal && html`${menu}<button type="button" class="main" data-new onClick=${() => setAsked("publish")}>
           <${Icon} name="plus" />Publish</button>`}
       </header>

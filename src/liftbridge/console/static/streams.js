@@ -14,7 +14,8 @@ export function StreamMarks({ row }) {
     ${row.offline > 0 && html`<${Badge} level="bad">${part(row.offline)}unavailable</${Badge}> `}
     ${row.lagging > 0 && !row.offline && html`<${Badge} level="warn">${part(row.lagging)}out of sync</${Badge}> `}
     ${row.paused > 0 && html`<${Badge} level="note">${part(row.paused)}paused</${Badge}> `}
-    ${row.readonly > 0 && html`<${Badge} level="note">${part(row.readonly)}read-only</${Badge}> `}
+    ${row.mirror && html`<${Badge} level=${row.mirror.lag === null ? "warn" : "note"}>mirror, lag ${row.mirror.lag === null ? "unknown" : short(row.mirror.lag)}</${Badge}> `}
+    ${row.readonly > 0 && !row.mirror && html`<${Badge} level="note">${part(row.readonly)}read-only</${Badge}> `}
     ${row.internal && html`<${Badge}>internal</${Badge}>`}
   `;
 }

@@ -1,0 +1,87 @@
+"""The file `mirrors.sources.file`: the other clusters that mirrors may copy from, and the login for each.
+
+    logs-eu:
+      servers: [logs-eu:9292]
+      tls.ca: /etc/liftbridge/eu-ca.pem
+      token.file: /etc/liftbridge/eu.token
+
+Only whoever operates a server writes this file. Clients choose among its entries. So no client can make a
+server open a file, connect to an address, or send a login to another cluster than its own.
+
+Invariant: the file names the files with secrets, and has none itself. So errors may quote it.
+
+Tests: tests/broker/config/test_mirror_sources.py.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from liftbridge.broker.config import sources, values
+from liftbridge.broker.config.values import ConfigError, Kind, Raw, Setting, shown
+from liftbridge.client.connection import split_address
+
+KEY = "mirrors.sources.file"
+
+_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
+_FILES = ("tls.ca", "tls.cert", "tls.key", "token.file")
+_KEYS = ("servers", "tls.enabled", *_FILES)
+
+
+@dataclass(frozen=True)
+class MirrorSource:
+    """Another cluster. Without `ca`, TLS trusts the authorities of the system."""
+
+    name: str
+    servers: tuple[str, ...]
+    tls: bool = False
+    ca: Path | None = None
+    certificate: Path | None = None
+    key: Path | None = None
+    token_file: Path | None = None
+
+
+def read_sources(path: Path) -> dict[str, MirrorSource]:
+    """Return the sources in a file, by name. Raises ConfigError."""
+    found: dict[str, dict[str, Setting]] = {}
+    for key, setting in sources.from_file(str(path)).items():
+        name, _, rest = key.partition(".")
+        if not _NAME.fullmatch(name):
+            text = "is no name for a source: use letters, digits, `_` and `-`, 64 at most"
+            raise ConfigError(f"{shown(name)} ({setting.origin}) {text}")
+        if rest not in _KEYS:
+            text = f"a source has a name without dots, and the keys {', '.join(_KEYS)}"
+            raise ConfigError(f"unknown key {shown(key)} ({setting.origin}); {text}")
+        given = found.setdefault(name, {})
+        if setting.value is not None:
+            given[rest] = setting
+    return {name: _source(name, given, path) for name, given in found.items()}
+
+
+def _source(name: str, given: Mapping[str, Setting], path: Path) -> MirrorSource:
+    if "servers" not in given:
+        raise ConfigError(f"{path}: source {name} has no servers; add `servers: [HOST:PORT]`")
+    servers = Kind("a list such as [logs-eu:9292]", _addresses).read(f"{name}.servers", given["servers"])
+    named = [values.file_path().read(f"{name}.{key}", given[key]) if key in given else None for key in _FILES]
+    ca, certificate, key, token_file = (file and path.parent / file for file in named)
+    if key is not None and certificate is None:
+        raise ConfigError(f"{path}: source {name} has tls.key without tls.cert; TLS needs both files")
+    tls = any((ca, certificate))
+    if "tls.enabled" in given:
+        enabled = values.boolean().read(f"{name}.tls.enabled", given["tls.enabled"])
+        if tls and not enabled:
+            raise ConfigError(f"{path}: source {name} has files for TLS, and tls.enabled: false; remove one")
+        tls = enabled
+    return MirrorSource(name, servers, tls, ca, certificate, key, token_file)
+
+
+def _addresses(raw: Raw) -> tuple[str, ...]:
+    addresses = values.split_list(raw)
+    if not addresses:
+        raise ValueError("an empty list")
+    for address in addresses:
+        split_address(address)
+    return addresses

@@ -1,0 +1,49 @@
+"""Why a mirror does not copy: turns errors into problems with a cause and advice.
+
+Invariant: the problem of a mirror says that its partition stores and can be read. Another leader would not
+help, and readers of the copy need it most when the source is gone.
+
+Tests: tests/server/test_server_mirrors.py.
+"""
+
+from __future__ import annotations
+
+from liftbridge.broker.config.mirror_sources import KEY
+from liftbridge.broker.partition_health import Cause, Problem
+from liftbridge.client.errors import (
+    LiftbridgeError,
+    NotFoundError,
+    PermissionDeniedError,
+    RpcError,
+    StatusCode,
+    TlsError,
+    TokenRefusedError,
+    UnauthenticatedError,
+)
+
+START_ANEW = "promote the mirror to keep its messages, or delete it and create it again"
+
+
+class MirrorError(Exception):
+    """A reason why a mirror does not copy."""
+
+    def __init__(self, cause: Cause, reason: str, advice: str = "") -> None:
+        self.problem = Problem(cause, reason, advice, stores=True)
+        super().__init__(str(self.problem))
+
+
+def source_error(source: str, stream: str, error: LiftbridgeError) -> MirrorError:
+    """Explain the error of a call to a source."""
+    text = (error.message or error.code.name) if isinstance(error, RpcError) else str(error)
+    if isinstance(error, NotFoundError):
+        return MirrorError(Cause.MIRROR_SOURCE_GONE, f"source {source} has no stream {stream!r}", START_ANEW)
+    if isinstance(error, PermissionDeniedError):
+        advice = "allow its login FetchMetadata, Subscribe and ExportStream there"
+        return MirrorError(Cause.MIRROR_REFUSED, f"source {source} refuses this server: {text}", advice)
+    if isinstance(error, (TlsError, UnauthenticatedError, TokenRefusedError)):
+        advice = f"check its certificates and its token in {KEY}"
+        return MirrorError(Cause.MIRROR_REFUSED, f"the login at source {source} fails: {text}", advice)
+    advice = "check the source and the connection to it; the mirror continues by itself"
+    if isinstance(error, RpcError) and error.code is StatusCode.DATA_LOSS:
+        advice = "repair the log in the source; the mirror continues by itself"
+    return MirrorError(Cause.MIRROR_UNREACHABLE, f"source {source} cannot be read: {text}", advice)

@@ -1,0 +1,192 @@
+"""The part of the server that runs mirrors: a task for each partition of a mirror that it leads.
+
+The task lives as long as the metadata names this server as the leader. Within that time, the partition may
+fail, be paused and be opened again, and each of its leaderships gets a new copier.
+
+Invariants:
+- A partition has at most one task here, and the next one starts when it has ended.
+- A server without mirrors has no task but the one that waits for a change.
+
+Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+import uuid
+from collections.abc import Iterable
+
+import trio
+
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.config.mirror_sources import KEY
+from liftbridge.broker.config.values import ConfigError
+from liftbridge.broker.mirrors.copier import QUIET_SECONDS, Copier
+from liftbridge.broker.mirrors.creation import Creation
+from liftbridge.broker.mirrors.faults import START_ANEW, MirrorError
+from liftbridge.broker.mirrors.promotion import ENDS, Promotion
+from liftbridge.broker.mirrors.sources import Sources
+from liftbridge.broker.mirrors.target import Target, report
+from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.parts import Part, Parts, ServerProblem, ServerStartError
+from liftbridge.exposition import Families
+from liftbridge.metadata.model import PartitionKey, Stream
+from liftbridge.metadata.operations import Operation
+from liftbridge.metadata.state import Outcome
+
+# How often the file of the sources is looked at, while there are mirrors.
+REFRESH_SECONDS = 2.0
+# How often a task looks at a partition that it does not copy.
+WAIT_SECONDS = 0.2
+
+_logger = logging.getLogger("liftbridge.mirrors")
+
+
+class Mirrors(Part):
+    """See the module. `creation` and `promotion` answer operators."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._controller, self._streams = parts[Metadata].controller, parts[Partitions].streams
+        self._max_listed = parts.config.http.metrics_max_partitions
+        self._sources = Sources(parts.config.mirrors.sources_file)
+        self._mirrors: set[uuid.UUID] = set()
+        self._tasks: dict[PartitionKey, trio.CancelScope] = {}
+        self._copiers: dict[PartitionKey, trio.CancelScope] = {}
+        self._changed = trio.Event()
+        self._missed = 0
+        self.creation = Creation(self._controller, self._streams, self._sources)
+        self.promotion = Promotion(parts, self._sources, self._copiers.__contains__)
+        parts[Metadata].cluster.answers[ENDS] = self.promotion.answer
+
+    async def start(self) -> None:
+        """Raises ServerStartError."""
+        try:
+            await self._sources.load()
+        except ConfigError as error:
+            raise ServerStartError(f"{KEY}: {error}") from error
+        self._controller.subscribe(self._on_operation, self._on_restored)
+        self._on_restored()
+        self.tasks.start_soon(self._run)
+
+    def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
+        if isinstance(outcome, Stream) and outcome.mirror is not None:
+            self._mirrors.add(outcome.stream_id)
+        if self._mirrors:
+            self._changed.set()
+
+    def _on_restored(self) -> None:
+        streams = self._controller.state.streams.values()
+        self._mirrors = {each.stream_id for each in streams if each.mirror is not None}
+        self._changed.set()
+
+    async def _run(self) -> None:
+        while True:
+            with trio.move_on_after(REFRESH_SECONDS if self._mirrors or self._sources.failure else math.inf):
+                await self._changed.wait()
+            self._changed = trio.Event()
+            self._adjust_tasks()
+            await self._sources.refresh()
+
+    def _adjust_tasks(self) -> None:
+        """Start and cancel tasks according to the metadata."""
+        led = set[PartitionKey]()
+        for stream_id in list(self._mirrors):
+            stream = self._controller.state.stream_by_id(stream_id)
+            if stream is None or stream.mirror is None:
+                self._mirrors.remove(stream_id)
+                continue
+            for model in stream.partitions:
+                key = stream_id, model.id
+                if model.leader == self._controller.broker and not model.paused:
+                    led.add(key)
+                if stream.mirror.stopped and key in self._copiers:
+                    self._copiers[key].cancel()  # it may wait for a source that is gone
+        for key in self._tasks.keys() - led:
+            self._tasks[key].cancel()
+        for key in led - self._tasks.keys():
+            self._tasks[key] = trio.CancelScope()
+            self.tasks.start_soon(self._lead, key)
+
+    async def _lead(self, key: PartitionKey) -> None:
+        """Run a copier whenever the partition leads and may copy, and otherwise say why it may not."""
+        stopped_since = math.inf
+        with self._tasks[key]:
+            while True:
+                partition = self._leading(key)
+                if partition is not None and (mirror := partition.stream.mirror) is not None:
+                    if divergence := mirror.check_of(key[1]).divergence:
+                        reason = f"the mirror has stopped, because source {mirror.source} {divergence}"
+                        report(partition, MirrorError(Cause.MIRROR_DIVERGED, reason, START_ANEW).problem)
+                    elif not mirror.stopped:
+                        await self._copy(key, partition)
+                    elif trio.current_time() >= stopped_since + QUIET_SECONDS:
+                        advice = f"run `liftbridge mirror promote {partition.stream.name}` again"
+                        reason = "the mirror has stopped for a promotion, which has not ended"
+                        report(partition, MirrorError(Cause.MIRROR_STOPPED, reason, advice).problem)
+                    else:
+                        stopped_since = min(stopped_since, trio.current_time())
+                await trio.sleep(WAIT_SECONDS)
+        del self._tasks[key]
+        self._changed.set()  # this server may lead again
+
+    def _leading(self, key: PartitionKey) -> Partition | None:
+        """Return a partition if it leads a mirror now."""
+        partition = self._streams.replica(key)
+        if partition is None or partition.state is not State.LEADING or partition.leading is None:
+            return None
+        return None if partition.leading.mirror is None else partition
+
+    async def _copy(self, key: PartitionKey, partition: Partition) -> None:
+        copier = Copier(Target(partition, self._controller, self._note_missed), self._sources, self.creation)
+        try:
+            with trio.CancelScope() as self._copiers[key]:
+                await copier.run()
+        except Exception as error:
+            # Whatever another cluster answers must not end this server.
+            _logger.exception("mirror %s has failed", partition)
+            if self._leading(key) is partition:
+                report(
+                    partition, MirrorError(Cause.MIRROR_STOPPED, f"the mirror has failed: {error!r}").problem
+                )
+        else:
+            return
+        finally:
+            del self._copiers[key]
+        await trio.sleep(QUIET_SECONDS)
+
+    def _note_missed(self, offsets: int) -> None:
+        self._missed += offsets
+
+    def problems(self) -> Iterable[ServerProblem]:
+        if self._sources.failure:
+            yield ServerProblem("mirror_sources", self._sources.failure, "correct the file")
+
+    def add_metrics(self, found: Families) -> None:
+        text = (
+            "Offsets that the source of a mirror has committed and the mirror has not, while that is known."
+        )
+        lags = found.gauge("mirror_lag", text)
+        text = "Time since the last moment for which a mirror is known to have everything of its source."
+        ages = found.gauge("mirror_behind_seconds", text)
+        largest_lag, largest_age, now = 0, 0.0, time.time_ns()
+        for key in self._tasks:
+            partition = self._leading(key)
+            progress = None if partition is None or partition.leading is None else partition.leading.mirror
+            if partition is None or progress is None:
+                continue
+            lag = progress.lag(partition.data.high_watermark)
+            age = max(0, now - (progress.complete_ns or partition.stream.creation_ns)) / 1e9
+            largest_lag, largest_age = max(largest_lag, lag or 0), max(largest_age, age)
+            if len(self._tasks) <= self._max_listed:
+                labels = {"stream": partition.stream.name, "partition": str(key[1])}
+                ages.add(age, **labels)
+                if lag is not None:
+                    lags.add(lag, **labels)
+        found.gauge("mirror_lag_max", "The largest lag of a mirror that this server leads.", largest_lag)
+        found.gauge("mirror_behind_seconds_max", "The longest time that one of them is behind.", largest_age)
+        text = "Offsets that the source of a mirror has removed before they were copied."
+        found.counter("mirror_missed_total", text, self._missed)

@@ -1,0 +1,137 @@
+"""The side of a copier that stores: one partition of a mirror, during one leadership.
+
+What is appended here is replicated, synced and committed like all other messages. The log is the only
+position, so a new leader continues where its log ends.
+
+Invariants:
+- Nothing is appended once the leadership has ended, or the metadata says that the mirror has stopped.
+- At most `UNCOMMITTED_BYTES` and one read wait for their commit.
+
+Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+import trio
+
+from liftbridge.broker.internal_streams.creation import messages_in
+from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.partition_health import Problem, Source
+from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.log import Log
+from liftbridge.metadata.mirror_operations import CheckMirror
+from liftbridge.metadata.model import Mirror, SourceCheck
+from liftbridge.proto import api_pb2
+
+UNCOMMITTED_BYTES = 8 << 20
+
+_logger = logging.getLogger("liftbridge.mirrors")
+
+
+class EndedError(Exception):
+    """Nothing may be copied any more."""
+
+
+class Target:
+    """See the module. Methods raise EndedError, OSError, LogError and MetadataError.
+
+    Arguments:
+        partition: leads a mirror.
+        missed: is told of offsets that the source has removed before they were copied.
+
+    Attributes:
+        appended_at: when the log grew last, by Trio's clock. What the source said before may be outdated.
+    """
+
+    def __init__(self, partition: Partition, controller: Controller, missed: Callable[[int], None]) -> None:
+        leading = partition.leading
+        assert leading is not None, partition
+        assert leading.mirror is not None, partition
+        self.partition, self.number, self.progress = partition, partition.model.id, leading.mirror
+        self._data, self._leading = partition.data, leading
+        self._controller, self._missed = controller, missed
+        self._uncommitted = 0  # bytes
+        self.appended_at = trio.current_time()
+
+    def mirror(self) -> Mirror:
+        """Return what is copied, if that may go on."""
+        stream = self._controller.state.stream_by_id(self._data.stream.stream_id)
+        if self._leading.ended or self.partition.closing or stream is None or stream.mirror is None:
+            raise EndedError
+        if stream.mirror.stopped or stream.mirror.check_of(self.number).divergence:
+            raise EndedError
+        return stream.mirror
+
+    @property
+    def next_offset(self) -> int:
+        return self._data.log.next_offset
+
+    async def last_message(self) -> api_pb2.Message | None:
+        """Return the newest message, committed or not."""
+        return await trio.to_thread.run_sync(_last_message, self._data.log)
+
+    async def wait_for_room(self) -> None:
+        """Wait for the disks and the followers, if they are too far behind."""
+        if self._uncommitted >= UNCOMMITTED_BYTES:
+            await self._leading.wait_committed()
+        if self._data.high_watermark + 1 >= self.next_offset:
+            self._uncommitted = 0
+
+    async def store(self, messages: Sequence[api_pb2.Message], size: int) -> None:
+        """Append those messages that are new. Together, all have `size` bytes."""
+        if messages and messages[-1].offset >= self.next_offset:
+            await self._begin_at(messages[0].offset)
+            append_copies(self._leading, self._data.log, messages)
+            self._data.received.note(messages[-1].timestamp)
+            self._uncommitted += size
+            self.appended_at = trio.current_time()
+
+    async def skip_to(self, offset: int, *, removed: bool) -> None:
+        """Continue at an offset, because the source has no more messages before it. `removed` says whether
+        retention or a purge has taken them."""
+        await self._begin_at(offset)
+        first = self.next_offset
+        if offset > first:
+            append_copies(self._leading, self._data.log, (), offset)
+            self.appended_at = trio.current_time()
+            if removed:
+                self._missed(offset - first)
+                text = "mirror %s lacks offsets %d to %d: the source removed them before they were copied"
+                _logger.warning(text, self.partition, first, offset - 1)
+
+    async def _begin_at(self, offset: int) -> None:
+        """Let a log that never had a message begin where the source does."""
+        self.mirror()
+        if self.next_offset == 0 and offset > 0:
+            await self._leading.begin_at(offset)
+            await self._leading.wait_committed()  # the followers begin there, too, before they get messages
+            self.mirror()
+            _logger.info("mirror %s begins at offset %d, like its source", self.partition, offset)
+
+    async def keep(self, check: SourceCheck) -> None:
+        """Store the result of a comparison in the metadata."""
+        stream = self._data.stream
+        await self._controller.propose(CheckMirror(stream.name, stream.stream_id, check))
+
+
+def report(partition: Partition, problem: Problem | None) -> None:
+    """Set or clear the problem of a mirror, and log a change of its cause."""
+    before = partition.data.problems.get(Source.MIRROR)
+    if problem is not None and (before is None or before.cause is not problem.cause):
+        _logger.warning("mirror %s does not copy: %s", partition, problem)
+    elif problem is None and before is not None:
+        _logger.info("mirror %s copies again", partition)
+    partition.data.problems.set(Source.MIRROR, problem)
+
+
+def _last_message(log: Log) -> api_pb2.Message | None:
+    offset = log.next_offset - 1
+    while offset >= log.start_offset:
+        frames, offset = log.reader.read_frames_reverse(offset, log.start_offset, b"", 1)
+        if frames:
+            return next(messages_in(frames))
+    return None

@@ -1,0 +1,80 @@
+"""Appends messages that another log has stored, with their offsets, timestamps, keys and headers.
+
+Restores and mirrors do that. Their messages are not published, because consumers have stored the offsets.
+
+Invariant: messages that the log has are skipped, so the same ones may be appended again.
+
+Tests: tests/clustering/test_restoring.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from liftbridge._wire import ttl_of
+from liftbridge.broker.partitions.leading import Leading
+from liftbridge.log import BatchBuilder, Log
+from liftbridge.metadata.errors import invalid
+from liftbridge.proto import api_pb2
+
+BATCH_BYTES = 256 << 10
+# The largest number of offsets that a partition may leave out between two messages.
+MOST_LEFT_OUT = 1 << 36
+# Headers that the server adds to what it sends.
+_ADDED = ("subject", "reply")
+
+
+def append_copies(
+    leading: Leading, log: Log, messages: Iterable[api_pb2.Message], next_offset: int = 0
+) -> None:
+    """Append the messages that the log does not have, in batches without gaps. The partition has to refuse
+    new messages. It continues at `next_offset`, if that is behind them.
+
+    Raises OSError and LogError, and MetadataError for what cannot be stored.
+    """
+    builder = BatchBuilder()
+    base = expected = log.next_offset
+    try:
+        for message in messages:
+            if message.offset < expected:
+                continue
+            if message.offset > expected or builder.size >= BATCH_BYTES:
+                if builder.count:
+                    leading.restore(builder, base)
+                base = expected = message.offset
+                _check_gap(log.next_offset, base)
+            _add(builder, message)
+            expected += 1
+        if builder.count:
+            leading.restore(builder, base)
+        if next_offset > log.next_offset:
+            _check_gap(log.next_offset, next_offset)
+            leading.restore(builder, next_offset)
+    except ValueError as error:
+        raise invalid(f"a message cannot be stored: {error}") from error
+
+
+def _add(builder: BatchBuilder, message: api_pb2.Message) -> None:
+    """Add a message to a batch, as its leader had stored it."""
+    headers, ttl = b"", 0
+    if not all(name in _ADDED for name in message.headers):  # most messages have no others
+        own = {name: value for name, value in message.headers.items() if name not in _ADDED}
+        headers = api_pb2.Message(headers=own).SerializeToString(deterministic=True)
+        ttl = max(ttl_of(name, value) for name, value in own.items())
+    key = message.key or None
+    builder.add_record(
+        # With a key, no value deletes the key.
+        value=None if key and not message.value else message.value,
+        timestamp=message.timestamp,
+        subject=message.subject.encode(),
+        reply=message.replySubject.encode(),
+        key=key,
+        headers=headers,
+        expiry=message.timestamp + ttl if ttl else 0,
+    )
+
+
+def _check_gap(before: int, offset: int) -> None:
+    if offset - before > MOST_LEFT_OUT:
+        missing = offset - before
+        raise invalid(f"{missing} offsets are missing before offset {offset}, more than {MOST_LEFT_OUT}")

@@ -1,0 +1,80 @@
+"""The effect of operations on a mirror: from one immutable value to the next.
+
+A mirror is a stream whose leaders copy a stream of another cluster (`broker/mirrors/`). A promotion has two
+steps. `StopMirror` ends the copying, so that the leaders can tell where their partitions end. `PromoteMirror`
+records these offsets, and makes the stream an ordinary one.
+
+Invariants:
+- All partitions of a mirror are readonly, and only a promotion changes that.
+- A mirror that has stopped never copies again, and neither does a partition that has diverged.
+- A promotion begins a new leader epoch in each partition. So no leadership both copies and records.
+
+Tests: tests/metadata/test_metadata_mirrors.py.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.metadata.mirror_operations import CheckMirror, MirrorOperation, PromoteMirror, StopMirror
+from liftbridge.metadata.model import Mirror, SourceCheck, Stream
+from liftbridge.metadata.pausing import no_such_partition
+
+
+def created(stream: Stream, mirror: Mirror) -> Stream:
+    """Return a new stream as a mirror."""
+    partitions = tuple(each._replace(readonly=True) for each in stream.partitions)
+    return replace(stream, partitions=partitions, mirror=mirror)
+
+
+def mirror_of(stream: Stream) -> Mirror:
+    """Return what a stream copies. Raises MetadataError FAILED_PRECONDITION if it is no mirror."""
+    if stream.mirror is None:
+        text = f"stream {stream.name!r} is no mirror; `liftbridge mirror list` shows those that are"
+        raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return stream.mirror
+
+
+def refuse_mirror(stream: Stream, consequence: str) -> None:
+    """Raise MetadataError FAILED_PRECONDITION if a stream is a mirror."""
+    if stream.mirror is not None:
+        raise MetadataError(
+            MetadataCode.FAILED_PRECONDITION,
+            f"stream {stream.name!r} is a mirror of {stream.mirror.source}, so {consequence}; "
+            f"`liftbridge mirror promote {stream.name}` turns it into an ordinary stream",
+        )
+
+
+def check_change(stream: Stream, operation: MirrorOperation) -> None:
+    """Raise the MetadataError with which `changed` would be wrong."""
+    mirror = mirror_of(stream)
+    if isinstance(operation, CheckMirror) and operation.check.partition >= len(stream.partitions):
+        raise no_such_partition(stream, operation.check.partition)
+    if isinstance(operation, PromoteMirror):
+        epochs = tuple(each.leader_epoch for each in stream.partitions)
+        if not mirror.stopped or epochs != operation.leader_epochs:
+            text = f"the leaders of mirror {stream.name!r} have changed since they were asked; ask again"
+            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+
+
+def changed(index: int, stream: Stream, operation: MirrorOperation) -> Stream:
+    """The stream as an operation, which has passed its check, makes it."""
+    mirror = mirror_of(stream)
+    if isinstance(operation, StopMirror):
+        return replace(stream, mirror=replace(mirror, stopped=True))
+    if isinstance(operation, CheckMirror):
+        return replace(stream, mirror=_checked(mirror, operation.check))
+    partitions = tuple(
+        each._replace(readonly=False, leader_epoch=index, epoch=index) for each in stream.partitions
+    )
+    return replace(stream, partitions=partitions, mirror=None, promoted_at=operation.next_offsets)
+
+
+def _checked(mirror: Mirror, new: SourceCheck) -> Mirror:
+    old = mirror.check_of(new.partition)
+    both = SourceCheck(
+        new.partition, max(old.unclean_epoch, new.unclean_epoch), old.divergence or new.divergence
+    )
+    others = (each for each in mirror.checks if each.partition != new.partition)
+    return replace(mirror, checks=tuple(sorted([*others, both])))

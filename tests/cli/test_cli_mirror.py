@@ -1,0 +1,30 @@
+"""`liftbridge mirror`, and mirrors in `stream info`."""
+
+from __future__ import annotations
+
+from calls import create, publish, until
+from cli_support import cli
+from harness import Server
+from mirroring import column, write_sources
+
+
+def test_create_list_and_promote(shared, stubs, tmp_path):
+    name = create(stubs, partitions=2)
+    publish(stubs, name, b"a")
+    config = write_sources(tmp_path / "sources.yaml", eu={"servers": [shared.address]})
+    with Server(tmp_path / "target", config) as target:
+        assert "has no source 'us'" in cli(target, "mirror", "create", name, "--from", "us", status=1).err
+        flags = "--from", shared.address, "--stream", name, "--retention-max-messages", "70"
+        done = cli(target, "mirror", "create", "copy", *flags)
+        assert done.out == f"stream copy mirrors stream {name} of eu, with 2 partitions and 1 replica\n"
+        until(lambda: column(target, "copy", "mirror_lag") == {0: 0, 1: 0})
+        (listed,) = cli(target, "mirror", "list", "--json").documents
+        assert (listed["source"], listed["lag"], listed["problem"]) == ("eu", 0, None)
+        assert "lag      0, complete until 20" in cli(target, "stream", "info", "copy").out
+        (promoted,) = cli(target, "mirror", "promote", "copy", "--catch-up", "1m", "--json").documents
+        assert [(each["last_offset"], each["missing"]) for each in promoted["partitions"]] == [
+            (0, 0),
+            (-1, 0),
+        ]
+        (info,) = cli(target, "stream", "info", "copy", "--json").documents
+        assert (info["mirror"], info["settings"]["retention_max_messages"]) == (None, 70)

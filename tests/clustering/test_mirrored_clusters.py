@@ -1,0 +1,68 @@
+"""Mirrors with replicas on either side. tests/chaos/mirrors.py has both under faults."""
+
+from __future__ import annotations
+
+import pytest
+from calls import create, publish, publish_many
+from harness import Server
+from mirroring import content, problem, stored_form, wait_copied, write_sources
+from operating import Operator
+from servers import Servers, described, messages, until
+
+from liftbridge.proto import api_pb2
+
+
+def test_mirror_changes_its_leader_and_is_promoted_on_all_replicas(tmp_path):
+    with Server(tmp_path / "source") as source:
+        there, config = source.api(), write_sources(tmp_path / "eu.yaml", eu={"servers": [source.address]})
+        publish_many(there, create(there, "orders"), [b"purged"] * 5 + [b"a"])
+        Operator(source).PurgeStream(stream="orders", before_offset=5)
+        with Servers(tmp_path, 3, config) as three:
+            Operator(three[0]).CreateMirror(stream="orders", source="eu", replication_factor=3)
+            wait_copied(three[0], "orders", 6)
+            first = three.leader_of("orders")
+            first.kill()
+            publish(there, "orders", b"b")
+            second = three.leader_of("orders")
+            wait_copied(second, "orders", 7)
+            first.start()
+            until(lambda: len(described(second.api(), "orders").isr) == 3)
+            (promoted,) = Operator(first).PromoteMirror(stream="orders").partitions
+            assert promoted.last_offset == 6
+            assert publish(first.api(), "orders", b"own", ackPolicy=api_pb2.ALL).offset == 7
+            for server in three.all:
+                *copied, own = messages(server.api(), "orders", 3, readISRReplica=True)
+                assert (list(map(stored_form, copied)), own.value) == (content(there, "orders"), b"own")
+
+
+@pytest.fixture
+def three(tmp_path):
+    with Servers(tmp_path, 3) as servers:
+        yield servers
+
+
+def test_unclean_election_stops_only_the_mirrors_that_have_lost_messages(three, tmp_path):
+    api = three[2].api()
+    create(api, "orders", replicationFactor=2)  # on the first two, as nobody has anything yet
+    publish_many(api, "orders", [b"common"] * 3, ackPolicy=api_pb2.ALL)
+    config = write_sources(tmp_path / "eu.yaml", eu={"servers": [each.address for each in three.all]})
+    with Server(tmp_path / "target", config) as target:
+        here = target.api()
+        for name in ("ahead", "behind"):
+            Operator(target).CreateMirror(stream=name, source="eu", source_stream="orders")
+            wait_copied(target, name, 3)
+        here.PauseStream(api_pb2.PauseStreamRequest(name="behind"))
+        three[0].kill()
+        until(lambda: list(described(api, "orders").isr) == ["s1"])
+        publish_many(api, "orders", [b"lost"] * 2, ackPolicy=api_pb2.ALL)
+        wait_copied(target, "ahead", 5)
+        three[1].kill()
+        three[0].start()
+        until(lambda: Operator(three[2]).Status().offline)
+        Operator(three[2]).ElectLeaders(stream="orders", unclean=True)
+        until(lambda: "3 to 4 in an unclean election" in problem(target, "ahead", "mirror_diverged").reason)
+        publish_many(api, "orders", [b"after"] * 4, ackPolicy=api_pb2.ALL)
+        (promoted,) = Operator(target).PromoteMirror(stream="behind", catch_up_ms=30_000).partitions
+        assert promoted.last_offset == 6
+        assert content(here, "behind") == content(three[0].api(), "orders")
+        assert [each[3] for each in content(here, "ahead")] == [b"common"] * 3 + [b"lost"] * 2
