@@ -6,7 +6,7 @@ from cli_support import cli, on_terminal
 
 def test_readers_are_shown_to_people_and_programs(shared, stubs):
     name, group = create(stubs), fresh("group")
-    assert "no groups, cursors or subscriptions" in on_terminal(shared, "stream", "info", name)[1]
+    assert "no groups, queues, cursors or subscriptions" in on_terminal(shared, "stream", "info", name)[1]
     publish_many(stubs, name, [b"x"] * 10)
     cli(shared, "group", "reset", group, "--stream", name, "--to", "7")
     cli(shared, "cursor", "set", "red\x1b[31m\tcursor", name, "1")

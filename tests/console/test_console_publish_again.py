@@ -5,6 +5,7 @@ import shlex
 from calls import TIMEOUT, create, fresh, publish, read_all
 from harness import run_command
 
+from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 
@@ -44,6 +45,15 @@ def test_subject_stays_only_where_the_target_records_it(console, stubs):
     assert [each.subject for each in read_all(stubs, name)] == [f"{prefix}.eu"] * 2
     console.do("readonly-stream", name=name)
     assert "readonly" in console.do("publish-again", 409, **given)["error"]
+
+
+def test_message_keeps_the_second_subject_of_its_stream(shared, console):
+    name, second = fresh(), fresh("returns")
+    with sync.connect(shared.address) as client:
+        client.create_stream(name, [name, second], partitions=2)
+        client.publish_to_subject(f"{second}.1", b"x")
+        assert console.do("publish-again", name=name, partition=1, offset=0)["offset"] == 1
+        assert client.latest(name).subject == f"{second}.1"
 
 
 def test_message_that_is_gone_is_not_replaced_by_its_neighbour(console, stubs):

@@ -9,8 +9,10 @@ import pytest
 from calls import TIMEOUT, create, fresh, publish_many, refused, subscribe, take, until
 from harness import Server
 from operating import Operator
+from queue_calls import Worker
 from secured import Files
 
+from liftbridge.cli.stream_readers import summary_of
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
@@ -105,6 +107,16 @@ def test_group_leaves_no_cursor_of_its_own(stubs, client):
     assert client.cluster.readers(name) == sync.StreamReaders()
 
 
+def test_work_queue_is_a_reader(stubs, client):
+    name = create(stubs, partitions=2)
+    publish_many(stubs, name, [b"x"] * 3)
+    with Worker(stubs, name, group=name) as worker:
+        found = client.cluster.readers(name)
+    queues = sync.QueueReader(name, 0, 3, (worker.open.worker,)), sync.QueueReader(name, 1, 0, ())
+    assert found == sync.StreamReaders(queues=queues)
+    assert summary_of(found) == [("queue", name, 2, 3, "1 worker")]
+
+
 @pytest.mark.parametrize("reverse", [False, True])
 def test_subscriber_that_takes_nothing_has_a_lag(shared, stubs, client, reverse):
     name = create(stubs)
@@ -164,6 +176,8 @@ def test_client_gets_what_its_rights_allow(tmp_path):
             everything, some, nothing = (each.cluster.readers("s") for each in (admin, earlier, guest))
     assert [each.client for each in everything.subscriptions] == ["admin"]
     assert (some.groups, list(some.cursors), some.subscriptions) == (everything.groups, ["c"], ())
-    assert some.incomplete == ("subscriptions are not known: this client lacks the right DescribeReaders",)
+    assert some.incomplete == (
+        "subscriptions and work queues are not known: this client lacks the right DescribeReaders",
+    )
     assert nothing == sync.StreamReaders(incomplete=nothing.incomplete)
     assert [each.split()[0] for each in nothing.incomplete] == ["subscriptions", "groups", "cursors"]

@@ -136,7 +136,7 @@ def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool
     it another one. A paused or read-only partition is asked by name: it resumes, or tells the reason."""
     from liftbridge.client.filters import Filter
 
-    recorded = [f"{each}.{partition}" if partition else each for each in (target.subject,)]
+    recorded = [f"{each}.{partition}" if partition else each for each in target.subjects]
     state = target.partitions[partition]
     if message.subject == recorded[0] or state.paused or state.readonly:
         return False

@@ -16,14 +16,14 @@ from liftbridge.cli.deferred import lc
 from liftbridge.cli.output import Output, counted, plain, time_as_text
 
 if TYPE_CHECKING:
-    from liftbridge.client import ConsumerPosition, OpenSubscription, StreamReaders
+    from liftbridge.client import ConsumerPosition, OpenSubscription, QueueReader, StreamReaders
 
 SUMMARY_ROWS = 20
-_NOBODY = "no groups, cursors or subscriptions"
+_NOBODY = "no groups, queues, cursors or subscriptions"
 
 
 class Reader(NamedTuple):
-    """A group, a cursor, or the subscriptions of one client on one connection."""
+    """A group, a work queue, a cursor, or the subscriptions of one client on one connection."""
 
     kind: str
     name: str
@@ -54,6 +54,8 @@ def _rows(found: StreamReaders) -> Iterable[Sequence[object]]:
         }
         for at in group.positions:
             yield "group", name, at.partition, at.position, at.lag, owners.get(at.partition), "", "", ""
+    for queue in found.queues:
+        yield "queue", queue.group, queue.partition, None, queue.lag, ",".join(queue.workers), "", "", ""
     for name, positions in found.cursors.items():
         for at in positions:
             yield "cursor", name, at.partition, at.position, at.lag, "", "", "", ""
@@ -97,6 +99,7 @@ def readers_document(found: StreamReaders) -> dict[str, object]:
             }
             for name, group in found.groups.items()
         ],
+        "queues": [asdict(each) for each in found.queues],
         "cursors": [
             {"cursor": name, "partitions": positions(every), "lag": _lag(every)}
             for name, every in found.cursors.items()
@@ -107,10 +110,23 @@ def readers_document(found: StreamReaders) -> dict[str, object]:
 
 
 def summary_of(found: StreamReaders) -> list[Reader]:
-    """Return groups, then cursors, then subscribers. In each kind, the greatest lag comes first."""
+    """Return groups, queues, cursors and subscribers. In each kind, the greatest lag comes first."""
     groups = [
         Reader("group", name, len(each.positions), _lag(each.positions), counted(len(each.members), "member"))
         for name, each in found.groups.items()
+    ]
+    by_queue: defaultdict[str, list[QueueReader]] = defaultdict(list)
+    for queue in found.queues:
+        by_queue[queue.group].append(queue)
+    queues = [
+        Reader(
+            "queue",
+            name,
+            len(every),
+            _lag(every),
+            counted(len({w for at in every for w in at.workers}), "worker"),
+        )
+        for name, every in by_queue.items()
     ]
     cursors = [Reader("cursor", name, len(each), _lag(each), "") for name, each in found.cursors.items()]
     by_client: defaultdict[tuple[str, ...], list[OpenSubscription]] = defaultdict(list)
@@ -119,7 +135,7 @@ def summary_of(found: StreamReaders) -> list[Reader]:
     subscribers = [_subscriber(every) for every in by_client.values()]
     return [
         reader
-        for kind in (groups, cursors, subscribers)
+        for kind in (groups, queues, cursors, subscribers)
         for reader in sorted(kind, key=lambda reader: (-(reader.lag or 0), reader.name))
     ]
 
@@ -142,7 +158,7 @@ def _subscriber(every: Sequence[OpenSubscription]) -> Reader:
     )
 
 
-def _lag(positions: Iterable[ConsumerPosition]) -> int | None:
+def _lag(positions: Iterable[ConsumerPosition | QueueReader]) -> int | None:
     known = [each.lag for each in positions if each.lag is not None]
     return sum(known) if known else None
 

@@ -58,6 +58,17 @@ class OpenSubscription:
 
 
 @dataclass(frozen=True, slots=True)
+class QueueReader:
+    """A work queue in one partition."""
+
+    group: str
+    partition: int
+    lag: int | None
+    """Its jobs that are waiting, delayed or in progress. None if the leader did not tell."""
+    workers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class StreamReaders:
     """The answer of `Cluster.readers`."""
 
@@ -69,6 +80,8 @@ class StreamReaders:
     """Those on all servers, by partition and age."""
     incomplete: tuple[str, ...] = ()
     """Why readers may be missing. Empty if none are."""
+    queues: tuple[QueueReader, ...] = ()
+    """By group and partition."""
 
 
 class ReaderCalls(GroupCalls):
@@ -77,7 +90,7 @@ class ReaderCalls(GroupCalls):
     async def readers(
         self, stream: str, partitions: Sequence[int] = (), *, timeout: float | None = None
     ) -> StreamReaders:
-        """Ask who reads a stream: consumer groups, cursors, and open subscriptions.
+        """Ask who reads a stream: consumer groups, work queues, cursors, and open subscriptions.
 
         Servers that are gone or too old, and missing rights, raise no error. They are named in `incomplete`.
 
@@ -92,7 +105,7 @@ class ReaderCalls(GroupCalls):
         try:
             response = await self._call("DescribeReaders", request, timeout)
         except (UnsupportedError, PermissionDeniedError) as error:
-            incomplete = [_unknown("subscriptions", "DescribeReaders", error)]
+            incomplete = [_unknown("subscriptions and work queues", "DescribeReaders", error)]
             groups = await self._groups_in(stream, frozenset(partitions), incomplete, timeout)
             cursors = await self._cursors_in(stream, frozenset(partitions), incomplete, timeout)
             return StreamReaders(groups, cursors, (), tuple(incomplete))
@@ -102,6 +115,10 @@ class ReaderCalls(GroupCalls):
             {each.cursor: positions_of(each) for each in response.cursors},
             tuple(sorted(subscriptions, key=lambda each: (each.partition, each.since))),
             tuple(response.incomplete),
+            tuple(
+                value_of(QueueReader, each, lag=each.lag if each.HasField("lag") else None)
+                for each in response.queues
+            ),
         )
 
     async def _groups_in(

@@ -23,7 +23,7 @@ from liftbridge.client.cluster_groups import (
 )
 from liftbridge.client.cluster_mirrors import CreatedMirror, PromotedPartition
 from liftbridge.client.cluster_queues import OpenJob, QueueDescription, QueuePartition, RetriedJobs
-from liftbridge.client.cluster_readers import OpenSubscription, StreamReaders
+from liftbridge.client.cluster_readers import OpenSubscription, QueueReader, StreamReaders
 from liftbridge.client.cluster_streams import (
     PartitionContents,
     PurgedPartition,
@@ -108,4 +108,5 @@ __all__ = [
     "ResetTarget",
     "StreamReaders",
     "OpenSubscription",
+    "QueueReader",
 ]

@@ -568,17 +568,31 @@ class SubscriptionDescription(_message.Message):
     filtered: bool
     def __init__(self, broker: _Optional[str] = ..., partition: _Optional[int] = ..., address: _Optional[str] = ..., client: _Optional[str] = ..., agent: _Optional[str] = ..., group: _Optional[str] = ..., consumer: _Optional[str] = ..., since: _Optional[int] = ..., next: _Optional[int] = ..., lag: _Optional[int] = ..., reverse: bool = ..., filtered: bool = ...) -> None: ...
 
+class QueueReader(_message.Message):
+    __slots__ = ("group", "partition", "lag", "workers")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    LAG_FIELD_NUMBER: _ClassVar[int]
+    WORKERS_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    partition: int
+    lag: int
+    workers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, group: _Optional[str] = ..., partition: _Optional[int] = ..., lag: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class DescribeReadersResponse(_message.Message):
-    __slots__ = ("groups", "cursors", "subscriptions", "incomplete")
+    __slots__ = ("groups", "cursors", "subscriptions", "incomplete", "queues")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     CURSORS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedCompositeFieldContainer[GroupDescription]
     cursors: _containers.RepeatedCompositeFieldContainer[CursorDescription]
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
     incomplete: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ...) -> None: ...
+    queues: _containers.RepeatedCompositeFieldContainer[QueueReader]
+    def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ..., queues: _Optional[_Iterable[_Union[QueueReader, _Mapping]]] = ...) -> None: ...
 
 class ExportStreamRequest(_message.Message):
     __slots__ = ("stream", "after", "partial")

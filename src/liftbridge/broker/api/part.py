@@ -125,18 +125,18 @@ class Api(Part):
             self.tasks.start_soon(activity.run)
         authorizer = self._parts[Access].authorizer
         self._clients = ApiServicer(self._parts, cursors, self._groups, group_starts, self._subscriptions)
+        self._queues = Queues(self._parts, self.tasks)
+        workers = QueueServicer(self._queues, authorizer)
         operators = ClusterServicer(
             self._parts,
             self._stream_admin,
             self._health,
             GroupAdmin(controller, cursors, listing, offsets),
-            StreamReaders(controller, listing, offsets, self._subscriptions, self._health),
+            StreamReaders(controller, listing, offsets, self._subscriptions, self._health, workers.admin),
             Restoring(self._parts, listing, self._health.describe),
         )
         if authorizer is not None:
             authorizer.changed = streams.routes.touch
-        self._queues = Queues(self._parts, self.tasks)
-        workers = QueueServicer(self._queues, authorizer)
         self._connections.rpc.add(
             [self._clients, operators, workers], guard=None if authorizer is None else authorizer.admit
         )

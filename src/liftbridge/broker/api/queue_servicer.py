@@ -43,7 +43,7 @@ class QueueServicer(queue_grpc.QueueServicer):
 
     def __init__(self, queues: Queues, authorizer: Authorizer | None) -> None:
         self._queues = queues
-        self._admin = QueueAdmin(queues)
+        self.admin = QueueAdmin(queues)
         self._authorizer = authorizer
 
     @raw_requests
@@ -108,23 +108,23 @@ class QueueServicer(queue_grpc.QueueServicer):
     async def ListQueues(
         self, input_message: pb.ListQueuesRequest, request: Request
     ) -> pb.ListQueuesResponse:
-        names = await self._admin.names(input_message.stream)
+        names = await self.admin.names(input_message.stream)
         return pb.ListQueuesResponse(queues=[pb.QueueName(stream=name, group=group) for name, group in names])
 
     async def DescribeQueues(
         self, input_message: pb.DescribeQueuesRequest, request: Request
     ) -> pb.DescribeQueuesResponse:
-        return await self._admin.describe(input_message.stream, input_message.group)
+        return await self.admin.describe(input_message.stream, input_message.group)
 
     async def RetryDeadJobs(
         self, input_message: pb.RetryDeadJobsRequest, request: Request
     ) -> pb.RetryDeadJobsResponse:
-        return await self._admin.retry(input_message)
+        return await self.admin.retry(input_message)
 
     async def PurgeQueue(
         self, input_message: pb.PurgeQueueRequest, request: Request
     ) -> pb.PurgeQueueResponse:
-        return await self._admin.purge(input_message)
+        return await self.admin.purge(input_message)
 
 
 async def _receive(queue: RunningQueue, sender: Sender, requests: AsyncIterator[Frames]) -> None:

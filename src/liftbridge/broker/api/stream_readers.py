@@ -1,4 +1,4 @@
-"""Finds out who reads a stream: consumer groups, cursors, and open subscriptions.
+"""Finds out who reads a stream: consumer groups, work queues, cursors, and open subscriptions.
 
 The metadata has the members of groups. The leaders of `__cursors` have all positions. Each server with a
 replica of the stream may have subscriptions. They are asked at the same time, and each has a time limit.
@@ -26,16 +26,21 @@ from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListin
 from liftbridge.broker.internal_streams.cursor_positions import GROUP_CURSORS
 from liftbridge.broker.internal_streams.cursors import NONE_SET
 from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.pausing import chosen_partitions
 from liftbridge.metadata.validation import CURSORS_STREAM
 from liftbridge.proto import cluster_pb2, internal_pb2
+from liftbridge.rpc import RpcFailedError
 
 # The maximum number of positions in an answer: so many of groups, and so many of other cursors.
 MAX_POSITIONS = 20_000
 # How long the leader of a partition of `__cursors` may take for all its pages.
 CURSORS_SECONDS = 2.5
+# How long the work queues may take. They give each of their partitions three seconds.
+QUEUES_SECONDS = 4.0
 
 _Response = cluster_pb2.DescribeReadersResponse
 
@@ -71,6 +76,7 @@ class StreamReaders:
         offsets: PartitionOffsets,
         subscriptions: OpenSubscriptions,
         health: ServerHealth,
+        queues: QueueAdmin,
     ) -> None:
         self._controller = controller
         self._state = controller.state
@@ -78,6 +84,7 @@ class StreamReaders:
         self._offsets = offsets
         self._subscriptions = subscriptions
         self._health = health
+        self._queues = queues
 
     async def describe(self, request: cluster_pb2.DescribeReadersRequest) -> _Response:
         """Return the readers of a stream. Raises MetadataError if there is no such stream or partition."""
@@ -95,6 +102,7 @@ class StreamReaders:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(add_bounds)
             nursery.start_soon(self._add_subscriptions, response, request, stream, partitions)
+            nursery.start_soon(self._add_queues, response, stream.name, partitions)
             for each in () if stored is None else stored.partitions:
                 for found in (groups, cursors):
                     nursery.start_soon(self._add_stored, response, found, each.id, stream.name, partitions)
@@ -120,6 +128,34 @@ class StreamReaders:
             alive = record is not None and record.alive
             reason = silent.get(broker, "its version is too old" if alive else "it sends no heartbeats")
             response.incomplete.append(f"the subscriptions on {broker} are not known: {reason}")
+
+    async def _add_queues(self, response: _Response, stream: str, partitions: Collection[int]) -> None:
+        try:
+            self._queues.check_usable()
+        except RpcFailedError:
+            return  # cursors are off or a server is too old, so there are no queues
+        reason = f"no answer within {QUEUES_SECONDS:g} seconds"
+        with trio.move_on_after(QUEUES_SECONDS):
+            try:
+                found = await self._queues.describe(stream, "")
+            except RpcFailedError as error:
+                reason = error.status.status_message
+            except MetadataError as error:
+                reason = error.text
+            else:
+                async for queue in in_slices(found.queues):
+                    response.queues.extend(
+                        cluster_pb2.QueueReader(
+                            group=queue.group,
+                            partition=each.partition,
+                            lag=None if each.error else each.waiting + each.delayed + each.in_progress,
+                            workers=each.workers,
+                        )
+                        for each in queue.partitions
+                        if each.partition in partitions
+                    )
+                return
+        response.incomplete.append(f"the work queues are not known: {reason}")
 
     async def _add_stored(
         self, response: _Response, found: _Positions, number: int, stream: str, partitions: Collection[int]

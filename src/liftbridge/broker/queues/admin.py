@@ -44,6 +44,7 @@ class QueueAdmin:
     def __init__(self, queues: Queues) -> None:
         self._queues = queues
         self._leaders = queues.leaders
+        self.check_usable = queues.check_usable
         self._leaders.serve(DESCRIBE, PartitionRequest, self._answer_describe)
         self._leaders.serve(CHANGE, PartitionRequest, self._answer_change)
 

@@ -1,4 +1,4 @@
-// Who reads a stream: groups, cursors and open subscriptions, with their lag.
+// Who reads a stream: groups, work queues, cursors and open subscriptions, with their lag.
 import { path, useData } from "./api.js";
 import { sentence } from "./change.js";
 import { whole } from "./format.js";
@@ -25,7 +25,7 @@ export function Readers({ at }) {
     ${incomplete.map((text) => html`<p class="missing" key=${text}>${sentence(text)}</p>`)}
     <section class="card flush">${found === 0
       ? html`<${Empty} title=${incomplete.length ? "No readers are known" : "Nobody reads this stream"}>
-          Consumer groups, cursors and open subscriptions appear here.</${Empty}>`
+          Consumer groups, work queues, cursors and open subscriptions appear here.</${Empty}>`
       : html`<table>
           <thead><tr><th>Reader</th><th class="number medium">Partitions</th><th class="number">Lag</th></tr></thead>
           <tbody>${rows.map((row, i) => html`<${Reader} key=${i} row=${row} />`)}</tbody></table>`}</section>
