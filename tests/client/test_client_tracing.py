@@ -10,8 +10,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import anyio
 import pytest
-from calls import NatsClient, create, publish, publish_many, read_all
+from calls import NatsClient, create, publish, publish_many, read_all, until
 from client_support import both_backends, run
 from harness import Server
 from opentelemetry import baggage, context, propagate, trace
@@ -287,6 +288,80 @@ def test_messages_may_be_asked_for_by_other_tasks(shared, stubs, traces):
 
     run("asyncio", scenario)
     assert len(traces.named(f"process {name}")) == 2
+
+
+class EnoughError(SystemExit):
+    """Ends a worker from its handler."""
+
+
+@pytest.mark.parametrize("kind", ["trio", "asyncio", "main thread", "threads"])
+def test_each_delivery_of_a_job_continues_its_trace(shared, client, stubs, traces, kind):
+    name = create(stubs)
+    client.publish(name, b"job")
+    settings = {"group": "g", "retry_delay": 0.001, "concurrency": 1 if kind == "main thread" else 2}
+
+    def handler(job):
+        with traces.span(f"try {job.delivery}"):
+            pass
+        raise KeyError if job.delivery == 1 else EnoughError
+
+    async def scenario():
+        async with lc.connect(shared.address) as other:
+            with pytest.raises(EnoughError):
+                await other.work(name, handler, **settings)
+
+    if kind in ("trio", "asyncio"):
+        run(kind, scenario)
+    else:
+        with pytest.raises(EnoughError):
+            client.work(name, handler, **settings)
+    (sent, first, _), (again, second, _) = traces.path_to("try 1"), traces.path_to("try 2")
+    assert (sent, first.name, first.attributes["error.type"]) == (again, f"process {name}", "KeyError")
+    assert first.attributes["messaging.liftbridge.result"] == "retry"
+    assert [each.attributes["messaging.liftbridge.delivery"] for each in (first, second)] == [1, 2]
+
+
+@both_backends
+def test_span_of_a_job_goes_with_it_to_another_task(shared, client, stubs, traces, backend):
+    name = create(stubs)
+    for value in (b"one", b"two", b"left"):
+        client.publish(name, value)
+
+    async def handle(job, all_taken):
+        await all_taken.wait()
+        with traces.span(job.value.decode()):
+            pass
+        await job.done()
+
+    async def scenario():
+        all_taken = anyio.Event()
+        async with lc.connect(shared.address) as other:
+            async with other.queue(name, group="g") as jobs, anyio.create_task_group() as tasks:
+                for _ in range(2):
+                    tasks.start_soon(handle, await anext(jobs), all_taken)
+                await anext(jobs)
+                assert not traces.named(f"process {name}")
+                all_taken.set()
+            assert not context.get_current()
+
+    run(backend, scenario)
+    for offset, value in enumerate(("one", "two")):
+        _, processed, _ = traces.path_to(value)
+        assert processed.attributes["messaging.liftbridge.offset"] == offset
+        assert processed.attributes["messaging.liftbridge.result"] == "done"
+    assert len(traces.named(f"process {name}")) == 3
+
+
+def test_dead_letter_keeps_the_trace(client, stubs, traces):
+    name = create(stubs)
+    client.publish(name, b"job")
+    with client.queue(name, group="g") as jobs:
+        next(jobs).reject("never")
+    until(lambda: client.cluster.queues(name)[0].dead_letters)
+    with client.subscribe(f"{name}.dead", start=0) as letters:
+        next(letters)
+    assert traces.path_to(f"process {name}.dead")[0].name == f"send {name}"
+    assert traces.named(f"process {name}")[0].attributes["messaging.liftbridge.result"] == "reject"
 
 
 def test_option_switches_it_off(shared, stubs, traces):

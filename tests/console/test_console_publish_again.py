@@ -16,7 +16,7 @@ def own_headers(message):
 def test_message_is_stored_each_time_despite_its_id(shared, console, stubs):
     name = create(stubs, partitions=2)
     kept = {"trace": b"\xff", "nats-ttl": b"1h"}
-    first = {"Nats-Msg-Id": b"7", "Nats-Expected-Last-Sequence": b"0"}
+    first = {"Nats-Msg-Id": b"7", "Liftbridge-Dead-Id": b"q", "Nats-Expected-Last-Sequence": b"0"}
     publish(stubs, name, b"\0\xfe", key=b"\x80", headers=kept | first, partition=1)
     assert publish(stubs, name, b"", headers=first, partition=1).duplicate
     given = {"name": name, "partition": 1, "offset": 0}
@@ -25,7 +25,8 @@ def test_message_is_stored_each_time_despite_its_id(shared, console, stubs):
     assert [console.do("publish-again", **given)["offset"] for _ in range(2)] == [1, 2]
     command = console.post("preview/publish-again", no_ttl=True, **given)["command"]
     assert (
-        "at offset 3, without Nats-" in run_command(*shlex.split(command)[1:], "--server", shared.address).out
+        "at offset 3, without Liftbridge-Dead-Id, Nats-"
+        in run_command(*shlex.split(command)[1:], "--server", shared.address).out
     )
     stored = read_all(stubs, name, 1)
     assert {(each.key, each.value) for each in stored} == {(b"\x80", b"\0\xfe")}

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 _TTL = "nats-ttl"  # servers take it in any case
 _ID = "Nats-Msg-Id"
-_CONDITIONS = "Nats-Expected-"
+# Conditions, and what a queue has noted in a dead letter, which must not count as a second one.
+_OF_THE_FIRST = ("Nats-Expected-", "Liftbridge-Dead-")
 
 
 class Again(NamedTuple):
@@ -89,7 +90,7 @@ async def prepare(
     left_out = sorted(
         name
         for name in own
-        if name == _ID or name.startswith(_CONDITIONS) or (no_ttl and name.lower() == _TTL)
+        if name == _ID or name.startswith(_OF_THE_FIRST) or (no_ttl and name.lower() == _TTL)
     )
     return Again(
         message._replace(headers={name: value for name, value in own.items() if name not in left_out}),

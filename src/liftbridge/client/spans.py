@@ -22,11 +22,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from opentelemetry import context, propagate, trace
 
 from liftbridge.client.values import Ack, Message
+
+if TYPE_CHECKING:
+    from liftbridge.client.queues.holdings import Delivery
+    from liftbridge.client.queues.jobs import JobFields
 
 # The SDK keeps so many links of a span, unless it is configured otherwise.
 MAX_LINKS = 128
@@ -53,8 +57,11 @@ class Spans:
 
     def reading(self, group: str = "", consumer: str = "") -> Reading:
         """Return what makes the spans of one reader."""
-        member = {"messaging.consumer.group.name": group, "messaging.client.id": consumer}
-        return Reading(self._tracer, {name: value for name, value in member.items() if value})
+        return Reading(self._tracer, _member(group, consumer) if group else {})
+
+    def jobs(self, group: str, worker: str) -> JobSpans:
+        """Return what makes the spans of one worker."""
+        return JobSpans(self._tracer, _member(group, worker))
 
 
 class Sending:
@@ -95,9 +102,14 @@ class Sending:
 class _Processing:
     """A `process` span, and the context that was current before it."""
 
+    reader: object
     span: trace.Span
     outer: context.Context
     ended: bool = False
+
+    def end(self, error: BaseException | None) -> None:
+        self.ended = True
+        _end(self.span, error)
 
 
 class Reading:
@@ -114,29 +126,16 @@ class Reading:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.finish(error)
 
-    def begin(self, message: Message, more: Attributes | None = None) -> Message:
+    def begin(self, message: Message) -> Message:
         """Make the span of a message the current one, and return the message."""
-        outer = _without_ended(context.get_current())
-        around = _around_all_messages(outer)
-        parent = _extracted(message.headers, around)
-        created, ambient = _span_context(parent), _span_context(around)
-        # The conventions ask for a link to the span that the new one would have had as its parent.
-        links = (
-            [] if created == ambient else [trace.Link(each) for each in (created, ambient) if each.is_valid]
-        )
-        attributes = _attributes("process", message.stream, message.headers) | self._member | _place(message)
-        name, kind = f"process {message.stream}", trace.SpanKind.CONSUMER
-        span = self._tracer.start_span(name, parent, kind, attributes | (more or {}), links)
-        self._current = _Processing(span, outer)
-        context.attach(context.set_value(_PROCESSING, self._current, trace.set_span_in_context(span, parent)))
+        self._current = _begin(self, self._tracer, message, self._member)
         return message
 
     def finish(self, error: BaseException | None = None) -> None:
         """End the span of the last message, if there is one."""
         processing, self._current = self._current, None
         if processing is not None:
-            processing.ended = True
-            _end(processing.span, error)
+            processing.end(error)
             context.attach(_without_ended(context.get_current()))
 
     def received(self, messages: list[Message], since: int) -> list[Message]:
@@ -156,6 +155,60 @@ class Reading:
             start_time=since,
         ).end()
         return messages
+
+
+class JobSpans:
+    """The spans of one worker. Its jobs run side by side, in any tasks or threads, so each span lasts until
+    its job has a result."""
+
+    def __init__(self, tracer: trace.Tracer, member: Attributes) -> None:
+        self._tracer = tracer
+        self._member = member
+        self._open: dict[Delivery, _Processing] = {}
+
+    def begin(self, delivery: Delivery, job: JobFields) -> None:
+        """Make the span of a job the current one."""
+        self.leave()
+        attributes = self._member | {"messaging.liftbridge.delivery": delivery.number}
+        self._open[delivery] = _begin(self, self._tracer, job, attributes)
+
+    def leave(self) -> None:
+        """Let the span of the last job be current no more. Another task may still work on that job."""
+        current = _without_ended(context.get_current())
+        processing = _processing_in(current)
+        if processing is not None and processing.reader is self:
+            current = _without_ended(processing.outer)
+        context.attach(current)
+
+    def end(self, delivery: Delivery, error: BaseException | None = None) -> None:
+        """End the span of a job, unless it has ended."""
+        processing = self._open.pop(delivery, None)
+        if processing is not None:
+            if delivery.result is not None:
+                processing.span.set_attribute("messaging.liftbridge.result", delivery.result.value)
+            processing.end(error)
+
+    def end_all(self) -> None:
+        """End the spans of the jobs that are given back."""
+        for delivery in list(self._open):
+            self.end(delivery)
+
+
+def _begin(
+    reader: object, tracer: trace.Tracer, message: Message | JobFields, more: Attributes
+) -> _Processing:
+    """Begin a `process` span, and make it the current one."""
+    outer, headers = _without_ended(context.get_current()), message.headers
+    around = _around_all_messages(outer)
+    parent = _extracted(headers, around)
+    created, ambient = _span_context(parent), _span_context(around)
+    # The conventions also ask for a link to the span that the new one would have had as its parent.
+    links = [] if created == ambient else [trace.Link(each) for each in (created, ambient) if each.is_valid]
+    attributes = _attributes("process", message.stream, headers) | more | _place(message)
+    span = tracer.start_span(f"process {message.stream}", parent, trace.SpanKind.CONSUMER, attributes, links)
+    processing = _Processing(reader, span, outer)
+    context.attach(context.set_value(_PROCESSING, processing, trace.set_span_in_context(span, parent)))
+    return processing
 
 
 def _processing_in(given: context.Context) -> _Processing | None:
@@ -191,7 +244,11 @@ def _attributes(operation: str, destination: str, headers: Headers) -> Attribute
     return found
 
 
-def _place(message: Message) -> Attributes:
+def _member(group: str, name: str) -> Attributes:
+    return {"messaging.consumer.group.name": group, "messaging.client.id": name}
+
+
+def _place(message: Message | JobFields) -> Attributes:
     return {_PARTITION: str(message.partition), _OFFSET: message.offset}
 
 

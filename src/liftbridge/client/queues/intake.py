@@ -39,6 +39,7 @@ from liftbridge.client.queues.credit import PATIENCE, Credit
 from liftbridge.client.queues.holdings import Delivery, Holdings, Result
 from liftbridge.client.queues.leases import Leases
 from liftbridge.client.routing import Router
+from liftbridge.client.tracing import spans_of
 from liftbridge.client.values import StreamInfo
 from liftbridge.client.wakeups import Wakeup
 from liftbridge.proto import queue_pb2
@@ -61,6 +62,7 @@ class Intake:
 
     Attributes:
         stopped: whether `take` returns no more jobs.
+        spans: None unless the program traces. Whoever hands a job to the program begins its span.
     """
 
     def __init__(
@@ -77,6 +79,8 @@ class Intake:
         self.opening = opening
         self.credit = Credit(most_reserve)
         self.stopped = False
+        spans = spans_of(options)
+        self.spans = None if spans is None else spans.jobs(opening.group, opening.worker)
         self._calls: dict[int, WorkCall] = {}
         self._tasks: anyio.abc.TaskGroup | None = None
         self._created = 0
@@ -106,6 +110,9 @@ class Intake:
                 raise
             finally:
                 self._watch.end(self._follow)
+                if self.spans is not None:
+                    self.spans.end_all()
+                    self.spans.leave()
                 with anyio.CancelScope(shield=True):
                     try:
                         await self._leave()
@@ -138,6 +145,8 @@ class Intake:
             job.holdings.finish(job, Result.DONE)
         else:
             job.holdings.finish(job, Result.RETRY, f"{type(error).__name__}: {error}")
+        if self.spans is not None:
+            self.spans.end(job, error)
 
     async def settle(
         self, job: Delivery, result: Result, reason: str = "", after_ms: int | None = None
@@ -149,6 +158,8 @@ class Intake:
         if job.result is not None and job.result is not result:
             raise ValueError(f"{job} has the result {job.result.value!r} already")
         job.holdings.finish(job, result, reason, after_ms)
+        if self.spans is not None:
+            self.spans.end(job)
         while not job.settled:
             if self._failure is not None or self._closed:
                 raise self._failure or ClientClosedError(f"the worker has ended before {job} was stored")

@@ -85,8 +85,11 @@ class Job(JobFields):
     __slots__ = ("_intake",)
 
     def __init__(self, intake: Intake, delivery: Delivery) -> None:
+        """Made in the task or thread that gets the job, because its span is current there from now on."""
         self._intake = intake
         self._delivery = delivery
+        if intake.spans is not None:
+            intake.spans.begin(delivery, self)
 
     async def done(self) -> None:
         """Confirm the job. When this returns, no worker of the group gets it again."""

@@ -45,6 +45,8 @@ class Queue:
         return self
 
     async def __anext__(self) -> Job:
+        if self._intake.spans is not None:
+            self._intake.spans.leave()
         delivery = await self._intake.take()
         if delivery is None:
             raise StopAsyncIteration

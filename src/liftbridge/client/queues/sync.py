@@ -78,11 +78,15 @@ class Queue:
             with suppress(ClientClosedError):  # then it has ended, too
                 self._loop.call(self._intake.abandon, error)
                 self._held.close(failed=False)
+        if self._intake.spans is not None:
+            self._intake.spans.leave()
 
     def __iter__(self) -> Iterator[Job]:
         return self
 
     def __next__(self) -> Job:
+        if self._intake.spans is not None:
+            self._intake.spans.leave()
         delivery = self._loop.run(self._intake.take)
         if delivery is None:
             raise StopIteration
