@@ -61,10 +61,10 @@ def header_block(shape: str, number: int) -> bytes:
 
 
 class Client:
-    """One connection with one blocking socket."""
+    """One connection with one blocking socket. `source` is its own address."""
 
-    def __init__(self, server: ServerUnderTest, shape: str, request: bytes) -> None:
-        self._sock = socket.create_connection(server.grpc)
+    def __init__(self, server: ServerUnderTest, shape: str, request: bytes, source: str = "") -> None:
+        self._sock = socket.create_connection(server.grpc, source_address=(source, 0) if source else None)
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         window = http2.window_update(0, http2.MAX_WINDOW - http2.DEFAULT_WINDOW)
         self._sock.sendall(http2.PREFACE + http2.settings({}) + window)

@@ -12,6 +12,7 @@ The parts are in files of their own, which are included below:
 * `AckQueue` keeps encoded acks until they may be sent.
 * `put_answer` encodes acks for publishers that were written for JetStream.
 * `PublishCall` and `AckRouter` convert publish requests to NATS messages, and acks to publish responses.
+* `measure_requests` tells what such requests take of quotas.
 * `DirectPath` lets a leader store such requests without NATS, and `CopyQueue` has their copies for NATS.
 * `Rounds` calls the readers of sockets. `Turn` and `Outgoing` send what they have caused.
 * `RequestReader` reads the HTTP/2 frames of clients, `CallStream` answers, and `data_frames` encodes DATA frames.
@@ -110,3 +111,4 @@ include "native/wire_http2.pxi"
 include "native/wire_stream.pxi"
 include "native/wire_unacked.pxi"
 include "native/wire_publish.pxi"
+include "native/wire_quota.pxi"

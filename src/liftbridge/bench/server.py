@@ -134,7 +134,12 @@ class Life:
 
 @asynccontextmanager
 async def run(
-    directory: Path, sync: str, start_seconds: float = START_SECONDS, *, joins: str = ""
+    directory: Path,
+    sync: str,
+    start_seconds: float = START_SECONDS,
+    *,
+    joins: str = "",
+    more: Mapping[str, object] | None = None,
 ) -> AsyncIterator[Life]:
     """Run a server for the block on a directory, which may have the data of an earlier run.
 
@@ -143,6 +148,7 @@ async def run(
         sync: `streams.sync.policy`.
         start_seconds: the longest time until it serves clients.
         joins: URL of the NATS server whose cluster it joins; empty for a cluster of its own.
+        more: more settings.
 
     Raises:
         BenchError: the server does not start, or ends during the block; the text has its last log lines.
@@ -150,7 +156,7 @@ async def run(
     directory.mkdir(exist_ok=True)
     started = time.monotonic()
     process = await trio.lowlevel.open_process(
-        command(directory, sync, joins),
+        command(directory, sync, joins, more),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
@@ -183,7 +189,9 @@ async def run(
             await process.wait()
 
 
-def command(directory: Path, sync: str, joins: str = "") -> list[str]:
+def command(
+    directory: Path, sync: str, joins: str = "", more: Mapping[str, object] | None = None
+) -> list[str]:
     """Write the configuration of a server into `directory`; return the command line that starts it."""
     nats = directory / "nats.conf"
     write_settings(nats, NATS_SETTINGS)
@@ -193,6 +201,7 @@ def command(directory: Path, sync: str, joins: str = "") -> list[str]:
         "clustering.secret": SECRET,
         "streams.sync.policy": sync,
         "clustering.raft.bootstrap.seed": True,  # it joins an existing cluster, if there is one
+        **(more or {}),
     }
     if joins:
         settings["nats.servers"] = [joins]

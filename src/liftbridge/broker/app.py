@@ -39,10 +39,11 @@ from liftbridge.broker.lifecycle import Lifecycle, Phase
 from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Observe, Parts, background
+from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.replication.part import Replication
 from liftbridge.nats.asyncio_bridge import BRIDGE
 
-PARTS = (Connections, Metadata, Storage, Replication, Partitions, Mirrors, Api)
+PARTS = (Connections, Metadata, Storage, Replication, Partitions, Mirrors, Quotas, Api)
 """What starts after the data directory, the HTTP endpoint, and the embedded NATS server."""
 
 logger = logging.getLogger("liftbridge")

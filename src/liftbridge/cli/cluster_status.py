@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from liftbridge.bench.progress import ProgressBar
@@ -89,6 +90,7 @@ def _broker_document(broker: BrokerStatus) -> dict[str, object]:
         "hindrance": broker.hindrance or None,
         "problems": [problem_document(problem) for problem in broker.problems],
         "notices": list(broker.notices),
+        "quotas": [asdict(each) for each in broker.quotas],
         "stored_bytes": broker.stored_bytes,
         "checked_bytes": broker.checked_bytes,
     }
@@ -259,7 +261,7 @@ def _problems_of_servers(found: ClusterStatus) -> Iterator[str]:
     for broker in found.brokers:
         for problem in broker.problems:
             saying.setdefault(str(problem), []).append(broker.id)
-        for notice in broker.notices:
+        for notice in (*broker.notices, *map(str, broker.quotas)):
             saying.setdefault(notice, []).append(broker.id)
     for text, servers in saying.items():
         yield f"{listed(servers)}: {plain(text)}."

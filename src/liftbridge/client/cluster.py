@@ -48,6 +48,31 @@ _STATES = {
 
 
 @dataclass(frozen=True, slots=True)
+class ReachedQuota:
+    """A client or a stream that is above a quota of a server."""
+
+    quota: str
+    """The key of the configuration."""
+    limit: int
+    """Per second."""
+    client: str
+    """Its login, or its address. Empty for the quota of a stream."""
+    stream: str
+    from_nats: int
+    """Bytes per second that come directly from NATS, and are not slowed down. 0 for calls that are."""
+
+    def __str__(self) -> str:
+        who = f"stream {self.stream}" if self.stream else f"client {self.client}"
+        limit = f"{self.limit:,} {self.quota.rpartition('.')[2]} per second ({self.quota})"
+        if not self.from_nats:
+            return f"{who} is slowed down to {limit}"
+        return (
+            f"{who} gets {self.from_nats:,} bytes per second directly from NATS, which cannot be slowed "
+            f"down to {limit}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class BrokerStatus:
     """The status of a server."""
 
@@ -79,6 +104,8 @@ class BrokerStatus:
     """Version of liftbridge; empty if it is unknown."""
     notices: tuple[str, ...] = ()
     """Mistakes in its files that stop nothing, such as rules of the policy that can never apply."""
+    quotas: tuple[ReachedQuota, ...] = ()
+    """Who was above a quota in the last ten seconds; at most 20 of each kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,6 +345,7 @@ def _status_of(found: Any) -> ClusterStatus:
             broker,
             state=_STATES.get(broker.state, BrokerState.UNKNOWN),
             problems=problems_of(broker),
+            quotas=tuple(value_of(ReachedQuota, each) for each in broker.quotas),
         )
         for broker in found.brokers
     )

@@ -17,6 +17,7 @@ import anyio.abc
 
 from liftbridge.client.background import protected
 from liftbridge.client.connection import Call, Connection
+from liftbridge.client.delays import TELL_DELAYS
 from liftbridge.client.errors import RpcError
 from liftbridge.client.numbering import PartitionQueue
 
@@ -69,7 +70,7 @@ class LeaderCalls:
 
     async def _open(self, leader: Connection) -> Call:
         assert self._tasks is not None
-        call = self._calls[leader] = await leader.call("PublishAsync")
+        call = self._calls[leader] = await leader.call("PublishAsync", metadata=TELL_DELAYS)
         call.is_idle = lambda: all(each.settled for each in self._queues.values() if each.leader is leader)
         self._tasks.start_soon(protected(self._serve), leader, call)
         return call

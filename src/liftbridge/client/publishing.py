@@ -35,6 +35,7 @@ import anyio.lowlevel
 
 from liftbridge.client.background import protected
 from liftbridge.client.connection import Call, Connection
+from liftbridge.client.delays import TELL_DELAYS, Delays
 from liftbridge.client.errors import (
     AckTimeoutError,
     ClientClosedError,
@@ -139,6 +140,7 @@ class Publisher:
         self._trusted = _TRUSTED_BYTES
         self._largest_acked = 0
         self._answered = -math.inf  # when the call to any server has brought an answer last
+        self._delays = Delays(stream, ack_timeout, retry_timeout)
         self._failed: list[PublishFuture] = []
         self._progress = False  # whether the call at hand has brought an answer
         self._stored = False  # whether it has brought an ack
@@ -239,8 +241,7 @@ class Publisher:
         self._ended = anyio.Event()
         self._ending = True
         self._work.set()
-        with anyio.move_on_after(self._ack_timeout):
-            await self._ended.wait()
+        await self._delays.wait(self._ended.wait)
         self._ending = False
 
     @property
@@ -352,7 +353,7 @@ class Publisher:
         try:
             with anyio.fail_after(self._options.connect_timeout):
                 connection = await self._router.any_connection()
-                call = await connection.call("PublishAsync")
+                call = await connection.call("PublishAsync", metadata=TELL_DELAYS)
         except TimeoutError as error:
             raise RpcError(StatusCode.UNAVAILABLE, "no server takes the messages") from error
         self._take_back()
@@ -385,7 +386,7 @@ class Publisher:
             while self._renewing or not unsent:
                 if self._ending or self._renewing:
                     await call.send(b"", last=True)
-                    await anyio.sleep(self._ack_timeout)
+                    await self._delays.wait(anyio.sleep_forever)
                     raise RpcError(StatusCode.UNAVAILABLE, "the server does not end PublishAsync")
                 await self._wait_for_work()
             taken = max(self._trusted, self._largest_acked)
@@ -530,7 +531,9 @@ class Publisher:
                 ack = response.ack
                 future = self._in_flight.get(response.correlationId or ack.correlationId)
                 if future is None:  # it came too late, or nobody waits for it
-                    if self._policy is AckPolicy.NONE and response.HasField("asyncError"):
+                    if response.HasField("delay"):
+                        self._delays.note(response.delay, self._in_flight)
+                    elif self._policy is AckPolicy.NONE and response.HasField("asyncError"):
                         self._on_unacked_refusal(response.correlationId, response.asyncError)
                     continue
                 if response.HasField("asyncError"):

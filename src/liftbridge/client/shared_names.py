@@ -10,6 +10,7 @@ from liftbridge.client.cluster import (
     ElectedLeader,
     Move,
     PartitionStatus,
+    ReachedQuota,
 )
 from liftbridge.client.cluster_backups import StreamCursor, StreamExport
 from liftbridge.client.cluster_calls import Problem
@@ -84,6 +85,7 @@ __all__ = [
     "GroupInfo",
     "ClusterStatus",
     "BrokerStatus",
+    "ReachedQuota",
     "BrokerState",
     "PartitionContents",
     "PartitionStatus",

@@ -109,6 +109,7 @@ def _of_status(status: ClusterStatus) -> Iterator[Finding]:
     yield from _problems_of_servers(status)
     yield from _partitions(status, explained=bool(explained))
     yield from _notices(status)
+    yield from _quotas(status)
     yield from _under_way(status)
 
 
@@ -247,6 +248,18 @@ def _notices(status: ClusterStatus) -> Iterator[Finding]:
     for notice, names in saying.items():
         advice = "Correct the file. The server reads it again."
         yield Finding(f"notice:{notice}", "note", f"{listed(names)}: {notice}", "", advice)
+
+
+def _quotas(status: ClusterStatus) -> Iterator[Finding]:
+    """Clients and streams above a quota."""
+    for broker in status.brokers:
+        for each in broker.quotas:
+            key = f"quota:{broker.id}:{each.quota}:{each.client}:{each.stream}:{bool(each.from_nats)}"
+            if each.from_nats:
+                advice = "Let these programs publish less, or through gRPC."
+            else:
+                advice = f"Its calls wait, and nothing is lost. If it needs more, raise {each.quota}."
+            yield Finding(key, "note", f"{broker.id}: {each}", "", advice, server=broker.id)
 
 
 def _under_way(status: ClusterStatus) -> Iterator[Finding]:

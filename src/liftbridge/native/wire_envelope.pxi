@@ -19,6 +19,7 @@ cdef struct Envelope:
     bint json                   # whether the publisher gets acks in the form of JetStream
     const uint8_t* stream       # to which the message was published
     size_t stream_length
+    bint relayed                # whether a server has published it for a gRPC client: only servers name the subject
     Numbered numbered
     const uint8_t* mark         # of a copy (wire_direct.pxi), or NULL
 
@@ -98,6 +99,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
     envelope.json = False
     envelope.stream = p
     envelope.stream_length = 0
+    envelope.relayed = False
     envelope.mark = NULL
     memset(&envelope.numbered, 0, sizeof(Numbered))
     headers.length = 0
@@ -134,6 +136,8 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
                 if field.number == 5:
                     envelope.stream = field.data
                     envelope.stream_length = field.length
+                elif field.number == 7:
+                    envelope.relayed = True
             elif field.number == MARK_FIELD and field.length == MARK_CONTENT:
                 envelope.mark = field.data
         elif field.wire == 0:

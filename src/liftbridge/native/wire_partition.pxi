@@ -286,6 +286,7 @@ cdef class Counts:
 
     cdef readonly uint64_t messages_received
     cdef readonly uint64_t bytes_received
+    cdef readonly uint64_t bytes_from_nats       # of these, what programs have published directly to NATS
     cdef readonly uint64_t messages_refused      # too large, wrong offset, readonly, not UTF-8 ...
     cdef readonly uint64_t headers_dropped       # messages stored without their NATS headers
     cdef readonly uint64_t duplicates            # messages that were sent again, and not stored
@@ -295,11 +296,12 @@ cdef class Counts:
     def __init__(self, Counts total=None):
         self.total = total
 
-    cdef void received(self, size_t length) noexcept nogil:
+    cdef void received(self, size_t length, size_t from_nats) noexcept nogil:
         self.messages_received += 1
         self.bytes_received += length
+        self.bytes_from_nats += from_nats
         if self.total is not None:
-            self.total.received(length)
+            self.total.received(length, from_nats)
 
     cdef void refused(self, uint64_t count) noexcept nogil:
         self.messages_refused += count
@@ -523,7 +525,7 @@ cdef class PartitionSink(Sink):
         return 1
 
     cdef void reject(self) noexcept nogil:
-        self.counts.received(0)
+        self.counts.received(0, 0)
         self.counts.refused(1)
 
     cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
@@ -568,7 +570,7 @@ cdef class PartitionSink(Sink):
                     self.take_copy(&envelope)
             elif self.path is not None:
                 self.path.arrived(envelope.inbox, envelope.inbox_length, now)
-        self.counts.received(payload_length)
+        self.counts.received(payload_length, 0 if enveloped and envelope.relayed else payload_length)
         if not is_utf8(subject, subject_length) or not is_utf8(reply, reply_length):
             self.messages_undecodable += 1
             self.counts.refused(1)

@@ -427,14 +427,24 @@ class PublishAsyncError(_message.Message):
     def __init__(self, code: _Optional[_Union[PublishAsyncError.Code, str]] = ..., message: _Optional[str] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
-    __slots__ = ("ack", "asyncError", "correlationId")
+    __slots__ = ("ack", "asyncError", "correlationId", "delay")
     ACK_FIELD_NUMBER: _ClassVar[int]
     ASYNCERROR_FIELD_NUMBER: _ClassVar[int]
     CORRELATIONID_FIELD_NUMBER: _ClassVar[int]
+    DELAY_FIELD_NUMBER: _ClassVar[int]
     ack: Ack
     asyncError: PublishAsyncError
     correlationId: str
-    def __init__(self, ack: _Optional[_Union[Ack, _Mapping]] = ..., asyncError: _Optional[_Union[PublishAsyncError, _Mapping]] = ..., correlationId: _Optional[str] = ...) -> None: ...
+    delay: PublishDelay
+    def __init__(self, ack: _Optional[_Union[Ack, _Mapping]] = ..., asyncError: _Optional[_Union[PublishAsyncError, _Mapping]] = ..., correlationId: _Optional[str] = ..., delay: _Optional[_Union[PublishDelay, _Mapping]] = ...) -> None: ...
+
+class PublishDelay(_message.Message):
+    __slots__ = ("reason", "correlationId")
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CORRELATIONID_FIELD_NUMBER: _ClassVar[int]
+    reason: str
+    correlationId: str
+    def __init__(self, reason: _Optional[str] = ..., correlationId: _Optional[str] = ...) -> None: ...
 
 class PublishToSubjectRequest(_message.Message):
     __slots__ = ("key", "value", "subject", "headers", "ackInbox", "correlationId", "ackPolicy")

@@ -41,7 +41,7 @@ class Problem(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., stores: bool = ..., reads: bool = ..., since: _Optional[int] = ..., broker: _Optional[str] = ...) -> None: ...
 
 class BrokerStatus(_message.Message):
-    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices")
+    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "quotas")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +58,7 @@ class BrokerStatus(_message.Message):
     CHECKED_BYTES_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
+    QUOTAS_FIELD_NUMBER: _ClassVar[int]
     id: str
     addresses: _containers.RepeatedScalarFieldContainer[str]
     rack: str
@@ -74,7 +75,22 @@ class BrokerStatus(_message.Message):
     checked_bytes: int
     version: str
     notices: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ...) -> None: ...
+    quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
+    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+
+class ReachedQuota(_message.Message):
+    __slots__ = ("quota", "limit", "client", "stream", "from_nats")
+    QUOTA_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    FROM_NATS_FIELD_NUMBER: _ClassVar[int]
+    quota: str
+    limit: int
+    client: str
+    stream: str
+    from_nats: int
+    def __init__(self, quota: _Optional[str] = ..., limit: _Optional[int] = ..., client: _Optional[str] = ..., stream: _Optional[str] = ..., from_nats: _Optional[int] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
     __slots__ = ("stream", "partition", "leader", "replicas", "isr", "eligible", "adding", "removing", "min_isr", "problems")
@@ -399,7 +415,7 @@ class DescribeStreamsResponse(_message.Message):
     def __init__(self, streams: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ...) -> None: ...
 
 class BrokerHealth(_message.Message):
-    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices")
+    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "quotas")
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -407,6 +423,7 @@ class BrokerHealth(_message.Message):
     CHECKED_BYTES_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
+    QUOTAS_FIELD_NUMBER: _ClassVar[int]
     problems: _containers.RepeatedCompositeFieldContainer[Problem]
     failing: int
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionProblem]
@@ -414,7 +431,8 @@ class BrokerHealth(_message.Message):
     checked_bytes: int
     version: str
     notices: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ...) -> None: ...
+    quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
+    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
 
 class DescribeGroupsRequest(_message.Message):
     __slots__ = ("groups",)

@@ -13,10 +13,11 @@ from .health import HealthServicer
 from .inline_calls import InlineCall
 from .limits import Limits
 from .peer_calls import RawCall, RawHandler, RawService
-from .server import RpcServer
+from .server import RpcServer, client_address
 
 __all__ = [
     "RpcServer",
+    "client_address",
     "Limits",
     "Frames",
     "CallContext",

@@ -606,6 +606,10 @@ class Connection:
         """Return the context of a call for its handler and the guard."""
         head = stream.head
         deadline = math.inf if head.timeout is None else stream.started + head.timeout
+        return self.caller_of(head, deadline)
+
+    def caller_of(self, head: headers.RequestHead, deadline: float = math.inf) -> CallContext:
+        """Do the same for a call that may have no stream."""
         return CallContext(
             head.path, self.peer, deadline, head.metadata, self._peer_certificate, head.authority
         )

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import trio
 
+from .context import CallContext
 from .errors import Status, StatusCode, status_of
 from .headers import RequestHead
 from .stream import Stream
@@ -59,6 +60,11 @@ class InlineCall:
         self.on_end: Callable[[], None] | None = None
         self.on_late: Callable[[], str] | None = None
         self.ended = False
+
+    @property
+    def context(self) -> CallContext:
+        """Who calls, without the deadline."""
+        return self._connection.caller_of(self._head)
 
     def _own_stream(self) -> Stream:
         if self._stream is None:

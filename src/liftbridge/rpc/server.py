@@ -171,7 +171,7 @@ class RpcServer:
         peer, address = "unknown", ""
         try:
             peer = _peer_name(stream.socket)
-            address = _address(peer)
+            address = client_address(peer)
         except OSError as error:
             logger.debug("a connection broke before it was taken: %r", error)
         refusal = self._refusal(address)
@@ -245,7 +245,7 @@ class RpcServer:
                 try:
                     transport = tls = await shake_hands(stream, self.ssl_context)
                 except TlsRefusedError as error:
-                    self._note_tls_refusal(_address(peer), str(error))
+                    self._note_tls_refusal(client_address(peer), str(error))
                     return
             if scope.cancelled_caught:
                 logger.info("closing the connection of %s: no TLS handshake in time", peer)
@@ -332,8 +332,8 @@ def _peer_name(sock: trio.socket.SocketType) -> str:
     return "unix:"
 
 
-def _address(peer: str) -> str:
-    """Return the unit of the connection limit per client: an IPv4 address or an IPv6 /64 network."""
+def client_address(peer: str) -> str:
+    """Return the unit of limits per client: an IPv4 address or an IPv6 /64 network."""
     kind, _, rest = peer.partition(":")
     host = rest.rpartition(":")[0]
     if kind != "ipv6":

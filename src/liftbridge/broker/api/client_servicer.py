@@ -11,8 +11,8 @@ Tests: tests/server/test_server_streams.py, tests/conformance/test_statuses.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from functools import partial
 
 import trio
@@ -52,6 +52,8 @@ from liftbridge.broker.partitions.subscriptions import (
     resolve,
 )
 from liftbridge.broker.parts import Parts
+from liftbridge.broker.quotas.part import Quotas
+from liftbridge.broker.quotas.publishing import PacedCall
 from liftbridge.grpc_messages import message_frame
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.groups import check_ids
@@ -112,6 +114,8 @@ class ApiServicer(api_grpc.APIServicer):
         self._readiness = parts[Partitions].readiness
         self._pausing = parts[Partitions].pausing
         self._authorizer = authorizer = parts[Access].authorizer
+        self._quotas = parts[Quotas]
+        self._publish_quotas = parts[Quotas].publishing
         self._cursors = cursors
         self._groups = groups
         self._group_starts = group_starts
@@ -237,7 +241,10 @@ class ApiServicer(api_grpc.APIServicer):
         wanted = await resolve(partition, input_message, report_gaps=report_gaps)
         if wanted.scan is not None:
             request.begin_response(wanted.scan.CONFIRMATION)
-        batches = deliver(partition, wanted, self._shared, request.outlet)
+        reader = self._quotas.reader(request)
+        batches = deliver(partition, wanted, self._shared, reader or request.outlet)
+        if reader is not None:
+            batches = reader.paced(batches)
         if consumer.groupId:
             batches = self._groups.fences.hold(partition, consumer, batches)
         async with (
@@ -298,8 +305,11 @@ class ApiServicer(api_grpc.APIServicer):
 
     # -- publishing ------------------------------------------------------------------------------------
 
-    def _begin_publish(self, request: bytes, call: InlineCall) -> bool:
+    def _begin_publish(self, request: bytes, call: InlineCall, *, counted: bool = False) -> bool:
         """Process a typical `Publish` without a task. Such a call waits only for its ack."""
+        if self._publish_quotas is not None and not counted:
+            begin = partial(self._begin_publish, request, call, counted=True)
+            return self._publish_quotas.begin_at_once(call.context, request, begin)
         publish = self._publisher.begin(request, wait=call.timeout is not None)
         if publish is None:
             return False
@@ -331,6 +341,9 @@ class ApiServicer(api_grpc.APIServicer):
         self, input_message: api_pb2.PublishRequest, request: Request
     ) -> api_pb2.PublishResponse:
         stream = self._check_publish(input_message)
+        if self._publish_quotas is not None:
+            await self._wait_for_quotas(request, input_message.ByteSize(), [stream.name])
+            stream = self._check_publish(input_message)  # it may have changed meanwhile
         message = _message_of(input_message, stream.partition_subject(input_message.partition))
         message.offset, message.stream = input_message.expectedOffset, input_message.stream
         message.producer, message.number = input_message.producer, input_message.number
@@ -360,8 +373,16 @@ class ApiServicer(api_grpc.APIServicer):
         if belongs_to_servers(input_message.subject, self._config.clustering.namespace):
             text = f"subject {shown(input_message.subject)} belongs to the servers of this cluster"
             raise rpc_error(StatusCode.PERMISSION_DENIED, text)
+        await self._wait_for_quotas(
+            request, input_message.ByteSize(), self._quotas.recorders(input_message.subject)
+        )
         ack = await self._publish(_message_of(input_message, input_message.subject), request)
         return api_pb2.PublishToSubjectResponse(ack=ack)
+
+    async def _wait_for_quotas(self, request: Request, size: int, streams: Sequence[str]) -> None:
+        if self._publish_quotas is not None:
+            request.rest_not_run = True
+            await self._publish_quotas.wait(request.context, size, streams)
 
     def _check_publish(self, message: api_pb2.PublishRequest) -> Stream:
         if not message.stream:
@@ -436,9 +457,10 @@ class ApiServicer(api_grpc.APIServicer):
     ) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_answers, call, request)
-            request.inlet.intake = call.messages
+            pace = None if self._publish_quotas is None else PacedCall(self._publish_quotas, request)
+            request.inlet.intake = call.messages if pace is None else None  # only the task can wait
             try:
-                await self._take_requests(call, input_messages)
+                await self._take_requests(call, input_messages, pace)
             finally:
                 request.inlet.intake = None
             with trio.move_on_after(STOPPING_ACKS_SECONDS if self._stopping else LAST_ACKS_SECONDS):
@@ -465,10 +487,18 @@ class ApiServicer(api_grpc.APIServicer):
             self._published = trio.Event()
             await self._published.wait()
 
-    async def _take_requests(self, call: Call, requests: AsyncIterator[Frames]) -> None:
+    async def _take_requests(
+        self, call: Call, requests: AsyncIterator[Frames], pace: PacedCall | None
+    ) -> None:
         try:
             while (frames := await self._next_request(requests)) is not None:
-                await self._publisher.send_requests(call, frames.data, self._wait_ready)
+                if pace is None:
+                    await self._publisher.send_requests(call, frames.data, self._wait_ready)
+                    continue
+                for piece in pace.slices(frames.data):
+                    with self._until_stop():
+                        await pace.wait(piece)
+                    await self._publisher.send_requests(call, piece.frames, self._wait_ready)
         except _StoppingError:
             pass  # the client sends the rest to another server
         except ValueError as error:
@@ -489,21 +519,28 @@ class ApiServicer(api_grpc.APIServicer):
     async def _wait_ready(self, stream: bytes, partition_id: int) -> str | None:
         """Wait until PublishAsync can send messages to a partition. Returns the reason if that fails. Raises
         _StoppingError if the server stops before."""
-        if self._stopping:
-            raise _StoppingError
-        with trio.CancelScope() as scope:
-            self._taking.add(scope)
+        with self._until_stop():
             try:
                 await self._pausing.ready(stream.decode(), partition_id)
             except MetadataError as error:
                 return error.text
             except NoRoomError as error:
                 return str(error)
+        return None
+
+    @contextmanager
+    def _until_stop(self) -> Iterator[None]:
+        """Let PublishAsync wait. Raises _StoppingError if the server stops before the block ends."""
+        if self._stopping:
+            raise _StoppingError
+        with trio.CancelScope() as scope:
+            self._taking.add(scope)
+            try:
+                yield
             finally:
                 self._taking.discard(scope)
         if scope.cancelled_caught:
             raise _StoppingError
-        return None
 
     async def _send_answers(self, call: Call, request: Request) -> None:
         """Send the available answers, until the call is closing and none are left."""

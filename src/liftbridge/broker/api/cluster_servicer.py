@@ -20,6 +20,7 @@ from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
+from liftbridge.broker.quotas.part import Quotas
 from liftbridge.metadata.errors import invalid
 from liftbridge.metadata.moves import Move
 from liftbridge.proto import cluster_grpc, cluster_pb2
@@ -41,6 +42,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._data = parts.data
         self._controller = parts[Metadata].controller
         self._admin = ClusterAdmin(parts[Metadata], parts[Partitions])
+        self._quotas = parts[Quotas].publishing
         self._health = health
         self._groups = groups
         self._readers = readers
@@ -140,6 +142,10 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def RestoreMessages(
         self, input_message: cluster_pb2.RestoreMessagesRequest, request: Request
     ) -> cluster_pb2.RestoreMessagesResponse:
+        if self._quotas is not None and input_message.messages:
+            streams = self._controller.state.streams.keys() & {input_message.stream}
+            size, count = input_message.ByteSize(), len(input_message.messages)
+            await self._quotas.wait(request.context, size, streams, count)
         next_offset = await self._restoring.store(input_message)
         return cluster_pb2.RestoreMessagesResponse(next_offset=next_offset)
 

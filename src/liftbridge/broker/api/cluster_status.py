@@ -92,6 +92,7 @@ async def describe_cluster(
             entry.checked_bytes = health[broker.id].checked_bytes
             entry.version = health[broker.id].version
             entry.notices.extend(health[broker.id].notices)
+            entry.quotas.extend(health[broker.id].quotas)
         elif broker.id in silent and broker.alive:
             entry.problems.add(
                 cause=SILENT,

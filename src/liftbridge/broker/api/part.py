@@ -37,6 +37,7 @@ from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroups
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Part, Parts, ServerStartError
 from liftbridge.broker.queues.queues import Queues
+from liftbridge.broker.quotas.part import Quotas
 from liftbridge.exposition import Families
 from liftbridge.nats.connection import NatsPermissionError
 
@@ -126,7 +127,7 @@ class Api(Part):
         authorizer = self._parts[Access].authorizer
         self._clients = ApiServicer(self._parts, cursors, self._groups, group_starts, self._subscriptions)
         self._queues = Queues(self._parts, self.tasks)
-        workers = QueueServicer(self._queues, authorizer)
+        workers = QueueServicer(self._queues, authorizer, self._parts[Quotas])
         operators = ClusterServicer(
             self._parts,
             self._stream_admin,

@@ -19,6 +19,7 @@ from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.queues.calls import Sender
 from liftbridge.broker.queues.queues import Queues
 from liftbridge.broker.queues.running import RunningQueue, now
+from liftbridge.broker.quotas.part import Quotas
 from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.metadata.validation import shown
 from liftbridge.proto import queue_grpc
@@ -41,7 +42,8 @@ _invalid = partial(rpc_error, StatusCode.INVALID_ARGUMENT)
 class QueueServicer(queue_grpc.QueueServicer):
     """The service `liftbridge.queue.Queue`."""
 
-    def __init__(self, queues: Queues, authorizer: Authorizer | None) -> None:
+    def __init__(self, queues: Queues, authorizer: Authorizer | None, quotas: Quotas) -> None:
+        self._quotas = quotas
         self._queues = queues
         self.admin = QueueAdmin(queues)
         self._authorizer = authorizer
@@ -80,7 +82,7 @@ class QueueServicer(queue_grpc.QueueServicer):
             reserve_ms=call.worker.reserve_ms,
             max_deliver=queue.core.state.settings.max_deliver,
         )
-        sender = Sender(call, request, opened)
+        sender = Sender(call, request, opened, self._quotas.reader(request))
         queue.attach(sender)
         first[0].ClearField("open")
         try:
@@ -88,6 +90,7 @@ class QueueServicer(queue_grpc.QueueServicer):
             request.inlet.intake = partial(_take, queue, sender)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_receive, queue, sender, later)
+                nursery.start_soon(sender.pace, partial(queue.drained, call))
                 await sender.run(partial(queue.drained, call))
                 nursery.cancel_scope.cancel()
         finally:

@@ -27,6 +27,7 @@ from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
 from liftbridge.broker.partition_health import Cause, Problem, metadata_problem
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
+from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.metadata.operation_format import decode_message
 from liftbridge.proto import cluster_pb2
@@ -73,6 +74,7 @@ class ServerHealth:
     async def own_health(self) -> cluster_pb2.BrokerHealth:
         """Return the problems of this server and its partitions."""
         health = cluster_pb2.BrokerHealth(version=__version__, notices=self._access.notices())
+        health.quotas.extend(self._parts[Quotas].reached())
         progress = self._scrubber.progress
         health.stored_bytes, health.checked_bytes = progress.stored, progress.checked
         for each in self._parts.problems():

@@ -257,6 +257,16 @@ class LimitsConfig:
 
 
 @dataclass(frozen=True)
+class QuotasConfig:
+    """`quotas.*`: what each client and each stream may use of this server per second. 0 is no limit."""
+
+    client_publish_bytes: int = _option(values.limit(values.size()), 0)
+    client_publish_messages: int = _option(values.limit(values.integer()), 0)
+    client_read_bytes: int = _option(values.limit(values.size()), 0)
+    stream_publish_bytes: int = _option(values.limit(values.size()), 0)
+
+
+@dataclass(frozen=True)
 class HttpConfig:
     """`http.*`: the endpoint for metrics and health checks."""
 
@@ -295,6 +305,7 @@ class Config:
     mirrors: MirrorsConfig = field(default_factory=MirrorsConfig)
     telemetry: TelemetryConfig = field(default_factory=TelemetryConfig)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
+    quotas: QuotasConfig = field(default_factory=QuotasConfig)
     http: HttpConfig = field(default_factory=HttpConfig)
     keyring: Keyring | None = None
     keyring_problem: str = ""

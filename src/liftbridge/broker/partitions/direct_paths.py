@@ -71,6 +71,10 @@ class DirectPaths:
             only = self._only[subject] = all(each == first for each in recorders)
         return only
 
+    def recorders(self, subject: str) -> list[str]:
+        """Return the names of the streams that record a subject."""
+        return sorted({name for name, _ in self._index.recorders(subject)})
+
     def add(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
         """Give the sink of a leader a path. In a load-balance group, NATS chooses who stores a message."""
         sink.path = DirectPath(self._copies, secrets.randbits(64) | 1)

@@ -3,6 +3,9 @@
 A response usually leaves in the turn that has caused it. Only if the worker has no room does the task of the
 call send it. Meanwhile the worker gets no more jobs, and other news wait in its `Call`, where they merge.
 
+Jobs never wait for a read quota, because their leases run. A worker that has used up its quota gets no more
+jobs for a while instead, and other news as usual.
+
 Tests: tests/server/test_server_queues.py.
 """
 
@@ -11,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from liftbridge.broker.partitions.publisher import Signal
+from liftbridge.broker.quotas.reading import PacedReader
 from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.queues.state import Call
@@ -23,9 +27,10 @@ class Sender:
     Attributes:
         opened, limit: for the next response, if they are not None.
         last: the sequence whose confirmation ends the call, after the worker has left.
+        above_quota: whether the worker has to wait for more jobs.
     """
 
-    def __init__(self, call: Call, request: Request, opened: pb.Opened) -> None:
+    def __init__(self, call: Call, request: Request, opened: pb.Opened, reader: PacedReader | None) -> None:
         self.call = call
         self.opened: pb.Opened | None = opened
         self.limit: str | None = None
@@ -34,6 +39,28 @@ class Sender:
         self._waiting: list[bytes] = []
         self._error: RpcFailedError | None = None
         self._news = Signal()
+        self._reader = reader
+        self._spent = Signal()
+        self.above_quota = False
+        self._charge(0)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether no response waits for the worker."""
+        return not self._waiting
+
+    def _charge(self, size: int) -> None:
+        if self._reader is not None and not self._reader.charge(size):
+            self.above_quota = True
+            self._spent.set()
+
+    async def pace(self, drained: Callable[[], None]) -> None:
+        """End the waits for the quota, until cancelled."""
+        while self._reader is not None:
+            await self._spent.wait()
+            await self._reader.wait(0)
+            self.above_quota = False
+            drained()
 
     @property
     def failed(self) -> bool:
@@ -60,6 +87,8 @@ class Sender:
             response.lost.extend(sorted(call.lost))
             call.lost.clear()
         frame = message_frame(jobs + response.SerializeToString())
+        if jobs:
+            self._charge(len(jobs))
         sent = not self._waiting and self._request.outlet.send_at_once(frame)
         if not sent:
             self._waiting.append(frame)

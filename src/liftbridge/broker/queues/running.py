@@ -157,6 +157,8 @@ class RunningQueue:
         """Send the responses of a call, until `detach`."""
         self._senders[sender.call] = sender
         sender.limit = self.limit or None
+        if sender.above_quota:
+            self.core.block(sender.call, blocked=True)
         self.partition.subscribers += 1
 
     def detach(self, sender: Sender) -> None:
@@ -166,8 +168,9 @@ class RunningQueue:
         self.core.disconnect(sender.call)
 
     def drained(self, call: Call) -> None:
-        """A worker has read all that waited for it."""
-        self.core.block(call, blocked=False)
+        """A worker has read all that waited for it, or is within its quota again."""
+        sender = self._senders[call]
+        self.core.block(call, blocked=sender.above_quota or not sender.has_room)
         self.core.news[call] = None
         self.step()
 
@@ -191,7 +194,7 @@ class RunningQueue:
                 continue
             if call.ended:
                 sender.fail(rpc_error(StatusCode.ABORTED, call.ended))
-            elif not call.blocked and not sender.send(leased=leased):
+            elif sender.has_room and not sender.send(leased=leased):
                 core.block(call, blocked=True)
         if core.urgent or (core.changed and self._write_at == math.inf):
             self._to_write.set()
@@ -299,7 +302,8 @@ class RunningQueue:
                 indexes = map(partial(bisect_left, offsets), part)
                 jobs = b"".join(encoded[positions[index] : positions[index + 1]] for index in indexes)
             core.news.pop(call, None)
-            if not self._senders[call].send(jobs, deliveries, leased=True):
+            sender = self._senders[call]
+            if not sender.send(jobs, deliveries, leased=True) or sender.above_quota:
                 core.block(call, blocked=True)
             data.active_at = time.monotonic()
             data.sent.add(len(part), len(jobs), data.active_at)

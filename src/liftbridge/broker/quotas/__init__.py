@@ -1,0 +1,1 @@
+"""Quotas: how much each client may publish and read, and each stream may take, per second."""

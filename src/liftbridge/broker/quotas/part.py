@@ -1,0 +1,157 @@
+"""The part of the server that has the quotas, and reports whom they slow down.
+
+Without quotas, `publishing` is None and `reader` returns None. Calls then take their usual ways.
+
+Programs that publish to NATS do not pass this server, so nothing can slow them down. The leaders count their
+messages, and this part reports the streams where these alone exceed the quota. They do not use up the quota
+of gRPC clients, which would then never get a turn.
+
+Tests: tests/server/test_server_quotas.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import islice
+
+import trio
+
+from liftbridge.broker.authz import identity_of
+from liftbridge.broker.authz.access import Access
+from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.parts import Part, Parts
+from liftbridge.broker.quotas.buckets import RECENT_SECONDS, Quota
+from liftbridge.broker.quotas.publishing import PublishQuotas
+from liftbridge.broker.quotas.reading import PacedReader
+from liftbridge.broker.replication.replica import key_of
+from liftbridge.broker.time_slices import in_slices
+from liftbridge.exposition import Families
+from liftbridge.metadata.model import PartitionKey
+from liftbridge.proto import cluster_pb2
+from liftbridge.rpc import CallContext, Request, client_address
+
+LOOK_SECONDS = 2.0
+# The maximum number of clients or streams that are named for one quota.
+MAX_NAMED = 20
+
+logger = logging.getLogger("liftbridge.quotas")
+
+
+class Quotas(Part):
+    """See the module."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._authorizer = parts[Access].authorizer
+        self._streams = parts[Partitions].streams
+        self._paths = parts[Partitions].publisher.paths
+        self._publishing = publishing = PublishQuotas(parts.config, self._client_of, self._may_publish)
+        self._read = Quota("quotas.client.read.bytes", parts.config.quotas.client_read_bytes)
+        self._of_streams = publishing.stream_bytes
+        of_publishers = (publishing.client_bytes, publishing.client_messages, publishing.stream_bytes)
+        self._all = [quota for quota in (*of_publishers, self._read) if quota.rate]
+        self.publishing = publishing if any(quota.rate for quota in of_publishers) else None
+        self._from_nats: dict[PartitionKey, int] = {}  # bytes at the last look
+        self._exceeded: dict[str, tuple[float, int]] = {}  # by stream: when last, and bytes per second
+        self._excess = 0
+
+    async def start(self) -> None:
+        if self._all:
+            self.tasks.start_soon(self._watch)
+
+    def _client_of(self, context: CallContext) -> str:
+        login = identity_of(context) if self._authorizer is None else self._authorizer.client_of(context)
+        return login or _address_of(context.peer)
+
+    def _may_publish(self, context: CallContext, stream: str) -> bool:
+        if self._streams.routes.get(stream.encode()) is None:
+            return False
+        return self._authorizer is None or self._authorizer.may_publish(context, stream)
+
+    def recorders(self, subject: str) -> Sequence[str]:
+        """Return the streams whose quotas apply to a message on a subject."""
+        return self._paths.recorders(subject) if self._of_streams.rate else ()
+
+    def reader(self, request: Request) -> PacedReader | None:
+        """Return the pace of a call that reads messages. None without a quota."""
+        if not self._read.rate:
+            return None
+        return PacedReader(self._read, self._client_of(request.context), request)
+
+    async def _watch(self) -> None:
+        logged: set[tuple[str, str, bool]] = set()
+        while True:
+            began = trio.current_time()
+            await trio.sleep(LOOK_SECONDS)
+            if self._of_streams.rate:
+                await self._count_from_nats(trio.current_time() - began)
+            for quota in self._all:
+                quota.forget_idle()
+            current = {
+                (each.quota, each.client or each.stream, bool(each.from_nats)) for each in self.reached()
+            }
+            for key, owner, from_nats in sorted(current - logged):
+                effect = (
+                    "by messages from NATS, which cannot be slowed down" if from_nats else "and slowed down"
+                )
+                logger.warning("%r is above %s %s", owner, key, effect)
+            logged = current
+
+    async def _count_from_nats(self, seconds: float) -> None:
+        """Find the streams to which programs have published more through NATS than the quota allows."""
+        before, self._from_nats = self._from_nats, {}
+        sizes: Counter[str] = Counter()
+        async for partition in in_slices(self._streams):
+            if size := partition.counts.bytes_from_nats:
+                key = key_of(partition)
+                self._from_nats[key] = size
+                sizes[partition.stream.name] += max(0, size - before.get(key, 0))
+        now = trio.current_time()
+        self._exceeded = {
+            name: each for name, each in self._exceeded.items() if now - each[0] < RECENT_SECONDS
+        }
+        for name, size in sizes.items():
+            if (excess := size - int(self._of_streams.rate * seconds)) > 0:
+                self._excess += excess
+                self._exceeded[name] = now, round(size / seconds)
+
+    def reached(self) -> Iterator[cluster_pb2.ReachedQuota]:
+        """Yield the clients and streams that were above a quota in the last seconds."""
+        for quota in self._all:
+            for owner in quota.slowed()[:MAX_NAMED]:
+                stream, client = (owner, "") if quota is self._of_streams else ("", owner)
+                yield cluster_pb2.ReachedQuota(
+                    quota=quota.key, limit=quota.rate, client=client, stream=stream
+                )
+        quota = self._of_streams
+        for name, (_, rate) in islice(self._exceeded.items(), MAX_NAMED):
+            yield cluster_pb2.ReachedQuota(quota=quota.key, limit=quota.rate, stream=name, from_nats=rate)
+
+    def add_metrics(self, found: Families) -> None:
+        limit = found.gauge("quota_limit", "The quotas that are set, per second.")
+        slowed = found.gauge(
+            "quota_slowed", "Clients or streams that a quota has slowed down in the last 10 s."
+        )
+        delays = found.counter("quota_delays_total", "How often calls have waited for a quota.")
+        seconds = found.counter("quota_delay_seconds_total", "How long they have waited in all.")
+        for quota in self._all:
+            limit.add(quota.rate, quota=quota.key)
+            slowed.add(len(quota.slowed()), quota=quota.key)
+            delays.add(quota.delays, quota=quota.key)
+            seconds.add(quota.delay_seconds, quota=quota.key)
+        text = "Unary calls that were refused, because they could not wait for a quota."
+        found.counter("quota_refusals_total", text, self._publishing.refused)
+        text = "Bytes that programs have published directly to NATS, which no quota can slow down."
+        found.counter("quota_from_nats_bytes_total", text, self._streams.counts.bytes_from_nats)
+        found.counter(
+            "quota_from_nats_excess_bytes_total",
+            "Of these, those above the quota of their stream.",
+            self._excess,
+        )
+
+
+@lru_cache(4096)
+def _address_of(peer: str) -> str:
+    return client_address(peer).partition(":")[2]

@@ -1,0 +1,65 @@
+"""Slows down what the server sends to one call, to the read quota of its client.
+
+Messages leave in two ways: the task of the call sends batches, and a commit sends new messages at once
+through the outlet of the call. The outlet takes only what the client has left. Beyond that the task takes
+over, as it does for a client that reads slowly. What a filter leaves out does not count.
+
+Tests: tests/server/test_server_quotas.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from liftbridge._wire import whole_messages
+from liftbridge.broker.quotas.buckets import Quota
+from liftbridge.grpc_messages import PREFIX_SIZE
+from liftbridge.rpc import Frames, Outlet, Request
+
+_LARGEST_MESSAGE = (1 << 32) - 1
+
+
+class PacedReader:
+    """The `Outlet` of a call within a quota, and the waits of its task."""
+
+    def __init__(self, quota: Quota, client: str, request: Request) -> None:
+        self._quota = quota
+        self._client = client
+        self._peer = request.context.peer
+        self._outlet: Outlet = request.outlet
+
+    @property
+    def room(self) -> int:
+        """The number of bytes that `send_at_once` accepts now; 0 or less for none."""
+        return int(min(self._outlet.room, self._quota.available(self._client)))
+
+    def send_at_once(self, data: bytes) -> bool:
+        """Send complete length-prefixed messages if there is room for all. Otherwise return False."""
+        if len(data) > self._quota.available(self._client) or not self._outlet.send_at_once(data):
+            return False
+        self._quota.charge(self._client, len(data))
+        return True
+
+    def charge(self, size: int) -> bool:
+        """Count bytes that cannot wait. Returns whether more may follow without `wait`."""
+        self._quota.charge(self._client, size)
+        return self._quota.available(self._client) >= 0
+
+    async def wait(self, size: int) -> None:
+        """Wait until the task may send this number of bytes."""
+        await self._quota.take(self._client, size, self._peer)
+
+    async def paced(self, batches: AsyncGenerator[Frames, None]) -> AsyncGenerator[Frames, None]:
+        """Yield the batches of a subscription in pieces, each when it may be sent. The handshake does not
+        wait, because clients have a time limit for it."""
+        async with aclosing(batches):
+            yield await anext(batches)
+            async for frames in batches:
+                rest = memoryview(frames.data)
+                while rest:
+                    end, _, length = whole_messages(rest[: self._quota.slice + PREFIX_SIZE], _LARGEST_MESSAGE)
+                    end = end or PREFIX_SIZE + length
+                    await self.wait(end)
+                    yield Frames(rest[:end])
+                    rest = rest[end:]
