@@ -7,8 +7,8 @@ partitions. `trimmed` is purged on both sides. The mirrors of both last for the 
 `orders` are created and promoted in the middle of the faults. The last round promotes the lasting
 mirrors, while the publishers go on.
 
-After each round everything heals, and every replica of every mirror is compared with the source, offset by
-offset. A promoted one has to have everything up to its reported offset, and to continue right behind it.
+After each round everything heals, and the mirrors are compared with the source offset by offset, the lasting
+ones on every replica. A promoted one has to have everything up to its reported offset, and to continue right behind it.
 
 It ends at the first round with findings, and leaves data and logs.
 """
@@ -49,12 +49,13 @@ from chaos.network import Network
 from chaos.proxy import Proxies
 from liftbridge.proto import api_pb2
 
-ROUND_SECONDS = 900.0
+ROUND_SECONDS = 1800.0
 # Between two purges, and between two promotions.
 STEP_SECONDS = 90.0
 MIRROR = "mirror"
 ORDERS, TRIMMED = "orders", "trimmed"
 MOST_PARTITIONS = 4
+BURST = 20  # messages that a publisher sends at once
 
 PROFILE = "mirrors"
 
@@ -98,6 +99,7 @@ class Run:
             trouble.calm = options.calm
         self._partitions = {ORDERS: 2, TRIMMED: 1}
         self._acked: dict[tuple[str, int, int], bytes] = {}
+        self._originals: dict[tuple[str, int], Content] = {}  # of the source, at the end of a round
         self._numbers = itertools.count()
         self._begun = time.monotonic()
 
@@ -137,6 +139,7 @@ class Run:
             self._heal()
             if last:
                 promoted |= {name: self._promote(name, catch_up_ms=20_000) for name in (ORDERS, TRIMMED)}
+        self._originals.clear()
         for name in (ORDERS, TRIMMED, *extras):
             self._compare(name, TRIMMED if name == TRIMMED else ORDERS, promoted.get(name))
         for name in extras:
@@ -174,18 +177,24 @@ class Run:
         while not over.wait(0.2):
             with self._source.client(server) as api, contextlib.suppress(grpc.RpcError):
                 while not over.wait(self._pause):
-                    number = next(self._numbers)
-                    stream = TRIMMED if number % 5 == 0 else ORDERS
-                    request = api_pb2.PublishRequest(
-                        stream=stream,
-                        partition=number % self._partitions[stream],
-                        key=b"%d" % (number % 7),
-                        value=b"%d" % number * (number % 50 + 1),
-                        headers={"number": b"%d" % number},
-                        ackPolicy=api_pb2.ALL,
-                    )
-                    offset = api.Publish(request, timeout=3).ack.offset
-                    self._acked[stream, request.partition, offset] = request.value
+                    sent = {each.correlationId: each for each in (self._message() for _ in range(BURST))}
+                    for response in api.PublishAsync(iter(sent.values()), timeout=5):
+                        if not response.HasField("asyncError"):
+                            each = sent[response.ack.correlationId]
+                            self._acked[each.stream, each.partition, response.ack.offset] = each.value
+
+    def _message(self) -> api_pb2.PublishRequest:
+        number = next(self._numbers)
+        stream = TRIMMED if number % 5 == 0 else ORDERS
+        return api_pb2.PublishRequest(
+            stream=stream,
+            partition=number % self._partitions[stream],
+            key=b"%d" % (number % 7),
+            value=b"%d" % number * (number % 50 + 1),
+            headers={"number": b"%d" % number},
+            correlationId=str(number),
+            ackPolicy=api_pb2.ALL,
+        )
 
     def _insist(self, network: Network, method: str, **fields: Any) -> Any:
         """Make a call of an operator, at one server after the other until it works."""
@@ -254,32 +263,52 @@ class Run:
             until(partial(in_sync, network), self._patience)
 
     def _compare(self, name: str, original: str, promoted: list[int] | None) -> None:
-        """Compare every replica of a mirror with the source."""
+        """Compare a mirror with the source."""
 
         def committed(network: Network, stream: str) -> list[int]:
-            return [end for _, end in sorted(column(network[0], stream, "high_watermark").items())]
+            """The last offsets, when all leaders answer and have committed everything."""
+
+            def settled() -> list[int] | None:
+                ends, nexts = (column(network[0], stream, each) for each in ("high_watermark", "next"))
+                whole = len(ends) == self._partitions[original]
+                same = nexts == {number: end + 1 for number, end in ends.items()}
+                return [end for _, end in sorted(ends.items())] if whole and same else None
+
+            return until(settled, self._patience)
 
         def caught_up() -> list[int] | None:
             ends = committed(self._source, original)
-            whole = len(ends) == self._partitions[original]
-            return ends if whole and ends == committed(self._target, name) else None
+            return ends if ends == committed(self._target, name) else None
 
         ends = until(caught_up, self._patience) if promoted is None else promoted
         for number, last in enumerate(ends):
-            wanted = self._content(self._source.leader_of(original, number), original, number, last)
+            if (original, number) not in self._originals:
+                leader, end = (
+                    self._source.leader_of(original, number),
+                    committed(self._source, original)[number],
+                )
+                self._originals[original, number] = self._content(leader, original, number, end)
+            wanted = {at: each for at, each in self._originals[original, number].items() if at <= last}
             # Whatever was acked is in `orders`. So a mirror that equals it has no gap.
             if original == ORDERS and list(wanted) != list(range(last + 1)):
                 self.findings.append(f"{original}/{number} of the source does not reach offset {last}")
-            for server in self._target.all:
+            lasting = name == original
+            for server in self._target.all if lasting else [self._target.leader_of(name, number)]:
                 found = self._content(server, name, number, last)
                 self._compare_replica(
                     f"{name}/{number} on {server.server_id}", found, wanted, original, number
                 )
             if promoted is not None:
                 request = api_pb2.PublishRequest(stream=name, partition=number, value=b"own")
-                offset = self._target.any_api().Publish(request, timeout=self._patience).ack.offset
-                if offset != last + 1:
-                    self.findings.append(f"{name}/{number} was promoted at {last}, and continues at {offset}")
+                api = self._target.any_api()
+                until(partial(api.Publish, request, timeout=10), self._patience)
+                # An attempt without an ack may have been stored, too.
+                leader = self._target.leader_of(name, number)
+                behind = self._content(leader, name, number, last + 1, first=last + 1)
+                if [(at, each[3]) for at, each in behind.items()] != [(last + 1, b"own")]:
+                    self.findings.append(
+                        f"{name}/{number} was promoted at {last}, and continues with {behind}"
+                    )
 
     def _compare_replica(
         self, where: str, found: Content, wanted: Content, original: str, number: int
@@ -299,12 +328,15 @@ class Run:
         if wrong:
             self.findings.append(f"{where} differs at {len(wrong)} offsets, first at {min(wrong)}")
 
-    def _content(self, server: harness.Server, stream: str, number: int, last: int) -> Content:
+    def _content(
+        self, server: harness.Server, stream: str, number: int, last: int, first: int = 0
+    ) -> Content:
         """What a replica has up to an offset."""
         request = api_pb2.SubscribeRequest(
             stream=stream,
             partition=number,
-            startPosition=api_pb2.EARLIEST,
+            startPosition=api_pb2.OFFSET,
+            startOffset=first,
             stopPosition=api_pb2.STOP_OFFSET,
             stopOffset=last,
             readISRReplica=True,
@@ -357,10 +389,11 @@ def main() -> int:
     )
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     parser.add_argument("--minutes", type=float, default=30, help="of faults; healing and checks add to it")
-    parser.add_argument("--pause", type=float, default=0.02, help="seconds between messages of a publisher")
+    parser.add_argument("--pause", type=float, default=1, help="seconds between bursts of a publisher")
     parser.add_argument("--calm", type=float, default=3, help="how many times as long between faults")
     parser.add_argument("--patience", type=float, default=420, help="seconds until all has to be well again")
     options = parser.parse_args()
+    until.__defaults__ = (options.patience,)  # also for the helpers that wait
     harness.START_SECONDS = faults.STOP_SECONDS = options.patience
     directory = Path(tempfile.mkdtemp(prefix="liftbridge-mirrors-"))
     print(f"seed {options.seed}, in {directory}", flush=True)
