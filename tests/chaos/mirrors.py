@@ -8,9 +8,11 @@ partitions. `trimmed` is purged on both sides. The mirrors of both last for the 
 mirrors, while the publishers go on.
 
 After each round everything heals, and the mirrors are compared with the source offset by offset, the lasting
-ones on every replica. A promoted one has to have everything up to its reported offset, and to continue right behind it.
+ones on every replica. A promoted one has to have everything up to its reported offset, and to continue right
+behind it.
 
-It ends at the first round with findings, and leaves data and logs.
+It ends at the first round with findings, and leaves data and logs. SIGTERM or Ctrl-C end the faults, and the
+run ends after its checks.
 """
 
 from __future__ import annotations
@@ -100,8 +102,19 @@ class Run:
         self._partitions = {ORDERS: 2, TRIMMED: 1}
         self._acked: dict[tuple[str, int, int], bytes] = {}
         self._originals: dict[tuple[str, int], Content] = {}  # of the source, at the end of a round
+        self._over = threading.Event()
         self._numbers = itertools.count()
         self._begun = time.monotonic()
+
+    def end(self) -> None:
+        """No more faults; the round that goes on is the last."""
+        self._over.set()
+        for trouble in self._troubles.values():
+            trouble.over.set()
+
+    def _left(self, end: float) -> float:
+        """Seconds until the faults end."""
+        return 0 if self._over.is_set() else max(0, end - time.monotonic())
 
     def run(self, seconds: float) -> None:
         """Rounds with so many seconds of faults in all, or until something is found."""
@@ -116,7 +129,7 @@ class Run:
             self._round(seconds / rounds, last=number == rounds)
             self.counts["rounds"] += 1
             self._say(f"round {number}: {len(self.findings)} findings")
-            if self.findings:
+            if self.findings or self._over.is_set():
                 break
         for side, trouble in self._troubles.items():
             self.findings += [f"{side}: {each}" for each in trouble.findings]
@@ -150,12 +163,12 @@ class Run:
     def _create_and_promote(self, end: float) -> dict[str, list[int]]:
         """Create mirrors and promote them, one after the other. Returns their last offsets."""
         promoted = {}
-        while (left := end - time.monotonic()) > 0:
+        while left := self._left(end):
             name = f"promoted{self.counts['promotions']}"
             self._insist(self._target, "CreateMirror", stream=name, source="eu", source_stream=ORDERS)
-            time.sleep(min(left, STEP_SECONDS) * self._chance.uniform(0.3, 0.7))
+            self._over.wait(min(left, STEP_SECONDS) * self._chance.uniform(0.3, 0.7))
             promoted[name] = self._promote(name)
-            time.sleep(max(0, min(end - time.monotonic(), STEP_SECONDS)))
+            self._over.wait(min(self._left(end), STEP_SECONDS))
         return promoted
 
     # -- clients
@@ -211,8 +224,7 @@ class Run:
         return None
 
     def _change_streams(self, end: float) -> None:
-        while time.monotonic() + STEP_SECONDS < end:
-            time.sleep(STEP_SECONDS)
+        while self._left(end) > STEP_SECONDS and not self._over.wait(STEP_SECONDS):
             network = self._chance.choice([self._source, self._source, self._target])
             self._insist(network, "PurgeStream", stream=TRIMMED, everything=True)
             self.counts["purges"] += 1
@@ -229,7 +241,7 @@ class Run:
     def _break_link(self, end: float) -> None:
         """Faults between the clusters, of some servers or of all, in one direction or in both."""
         chance, link = random.Random(self._chance.random()), self._link
-        while (left := end - time.monotonic()) > 0:
+        while left := self._left(end):
             names = chance.sample(self._source.names, chance.choice([1, 3, 3]))
             ways = [way for name in names for way in ((MIRROR, name), (name, MIRROR))]
             changes: dict[str, Callable[[str, str], object]] = {
@@ -243,9 +255,9 @@ class Run:
                 changes[kind](*way)
             self.counts[f"link: {kind}"] += 1
             self._say(f"link: {kind} {names}")
-            time.sleep(min(left, chance.choice([0.3, 1, 3, 8, 25])))
+            self._over.wait(min(left, chance.choice([0.3, 1, 3, 8, 25])))
             link.heal_all()
-            time.sleep(max(0, min(end - time.monotonic(), chance.choice([1, 4, 10, 20]))))
+            self._over.wait(min(self._left(end), chance.choice([1, 4, 10, 20])))
 
     # -- checks
 
@@ -402,6 +414,8 @@ def main() -> int:
         source, target = _clusters(directory, link)
         with source, target:
             run = Run(source, target, link, options)
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, lambda *_: run.end())
             try:
                 run.run(60 * options.minutes)
             finally:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from calls import create, publish, until
 from cli_support import cli
 from harness import Server
-from mirroring import column, write_sources
+from mirroring import column, problem, write_sources
 
 
 def test_create_list_and_promote(shared, stubs, tmp_path):
@@ -21,6 +21,12 @@ def test_create_list_and_promote(shared, stubs, tmp_path):
         (listed,) = cli(target, "mirror", "list", "--json").documents
         assert (listed["source"], listed["lag"], listed["problem"]) == ("eu", 0, None)
         assert "lag      0, complete until 20" in cli(target, "stream", "info", "copy").out
+        write_sources(tmp_path / "sources.yaml", us={"servers": [shared.address]})
+        problem(target, "copy", "mirror_refused")
+        assert "1 mirror does not copy" in cli(target, "cluster", "status", status=10).out
+        cli(target, "cluster", "status", "--wait")
+        write_sources(tmp_path / "sources.yaml", eu={"servers": [shared.address]})
+        until(lambda: column(target, "copy", "mirror_lag") == {0: 0, 1: 0})
         (promoted,) = cli(target, "mirror", "promote", "copy", "--catch-up", "1m", "--json").documents
         assert [(each["last_offset"], each["missing"]) for each in promoted["partitions"]] == [
             (0, 0),

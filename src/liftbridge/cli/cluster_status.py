@@ -187,7 +187,16 @@ def problems_of(found: ClusterStatus, *, past: bool = True) -> list[str]:
             continue
         if count := sum(_has_flaw(partition, cause) for partition in found.troubled):
             words.append(f"{counted(count, 'partition')} {'has' if count == 1 else 'have'} {what}")
+    # A restart of this cluster must not wait for another one.
+    stuck = {each.stream for each in found.troubled if any(map(_is_of_mirror, each.problems))}
+    if stuck and past:
+        words.append(f"{counted(len(stuck), 'mirror')} {'does' if len(stuck) == 1 else 'do'} not copy")
     return words
+
+
+def _is_of_mirror(problem: lc.Problem) -> bool:
+    """Whether a problem says that a mirror does not copy."""
+    return problem.cause.startswith("mirror_")
 
 
 def _has_flaw(partition: PartitionStatus, cause: str) -> bool:

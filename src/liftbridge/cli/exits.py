@@ -98,7 +98,7 @@ def _rows() -> tuple[tuple[type[lc.LiftbridgeError], Exit, str], ...]:
         (
             lc.PartitionReadonlyError,
             Exit.NOT_OPEN,
-            "`liftbridge stream readonly STREAM --off` makes it writable",
+            "`liftbridge stream readonly STREAM --off` makes it writable; a mirror has to be promoted",
         ),
         (lc.MessageTooLargeError, Exit.FAILED, "split it, or raise that limit"),
         (

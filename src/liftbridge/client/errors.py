@@ -166,7 +166,7 @@ class PartitionPausedError(RpcError):
 class PartitionReadonlyError(RpcError):
     """The partition is read-only: a publish is refused, a subscription has read it to its end."""
 
-    advice = "`await client.set_readonly(stream, readonly=False)` makes it writable"
+    advice = "`await client.set_readonly(stream, readonly=False)` makes it writable, unless it is a mirror"
 
 
 class PermissionDeniedError(RpcError):

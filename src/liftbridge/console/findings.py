@@ -23,11 +23,16 @@ LEVELS = ("bad", "warn", "note")
 _NAMED = 20
 """Partitions that a finding names; it counts all."""
 
-# Problems with some messages of a partition that works.
+# Problems with some messages of a partition that works, and those of mirrors.
 _FLAWS = {
     "log_damaged": "damaged messages",
     "replicas_differ": "replicas with different messages",
     "ids_forgotten": "forgotten message ids",
+    "mirror_unreachable": "a source that cannot be read",
+    "mirror_refused": "no login at the source",
+    "mirror_source_gone": "a source that was deleted",
+    "mirror_diverged": "messages that the source has lost",
+    "mirror_stopped": "stopped copying the source",
 }
 
 

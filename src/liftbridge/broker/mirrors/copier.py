@@ -135,7 +135,8 @@ class Copier:
         try:
             await self._creation.grow(target.partition.stream, len(look.stream.partitions))
         except MetadataError as error:
-            self._note_fault(MirrorError(Cause.MIRROR_STOPPED, f"the source has more partitions: {error}"))
+            reason = f"the new partitions of the source cannot be added to the mirror: {error.text}"
+            self._note_fault(MirrorError(Cause.MIRROR_STOPPED, reason))
             return
         target.mirror()
         self._failing_since, self._pause = None, FIRST_PAUSE_SECONDS
