@@ -45,7 +45,7 @@ from liftbridge.metadata.replica_operations import (
     ReassignPartitions,
 )
 from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.stream_operations import EditStream, Purge, PurgeStream
+from liftbridge.metadata.stream_operations import EditStream, EraseMessages, Purge, PurgeStream
 from liftbridge.quantities import INT64_MAX
 from liftbridge.stream_settings import FIELDS
 
@@ -143,8 +143,18 @@ purges = st.builds(
         st.builds(Purge, st.integers(0, 2), st.integers(0, 2**63 - 1), st.integers(0, 2**64 - 1)), max_size=2
     ).map(tuple),
 )
+erasures = st.builds(
+    EraseMessages,
+    name=st.sampled_from(NAMES),
+    stream_id=stream_ids,
+    partition=st.integers(0, 2),
+    offsets=st.lists(st.integers(0, 2**63 - 1), max_size=3).map(tuple),
+    leader_epoch=st.integers(0, 2**64 - 1),
+    confirmed=st.integers(0, 2**64 - 1),
+    confirmed_by=st.lists(st.sampled_from(["a", "b"]), max_size=2).map(tuple),
+)
 # They mean the stream that has the name when their turn comes.
-of_partitions_by_name = (of_partitions | additions | edits | purges).map(
+of_partitions_by_name = (of_partitions | additions | edits | purges | erasures).map(
     lambda operation: ("by name", operation)
 )
 
@@ -240,6 +250,7 @@ histories = st.lists(
     | deletes_by_name
     | edits
     | purges
+    | erasures
     | of_partitions
     | of_partitions_by_name
     | of_brokers

@@ -260,6 +260,7 @@ class CompactionKeys:
     def decide(
         self, *, limit: int, tombstones_below: int, expired_below: int, now: int, counted_from: int
     ) -> None: ...
+    def erase(self, offsets: Sequence[int]) -> None: ...
 
 class CompactionOutput:
     def __init__(

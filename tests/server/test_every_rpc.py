@@ -155,6 +155,9 @@ ROWS = {
         "EditStream",
         changes=True,
     ),
+    "/liftbridge.cluster.Cluster/DeleteMessages": Row(
+        cluster.DeleteMessagesRequest(stream="s", partition=0, offsets=[0]), "DeleteMessages"
+    ),
     "/liftbridge.cluster.Cluster/PurgeStream": Row(
         cluster.PurgeStreamRequest(stream="s", everything=True), "PurgeStream", changes=True
     ),

@@ -38,7 +38,8 @@ class Exit(enum.IntEnum):
     NOT_OPEN = 9
     """The partition is paused or read-only."""
     NOT_WELL = 10
-    """`liftbridge cluster status`: the cluster answers, and not all is well."""
+    """`liftbridge cluster status`: the cluster answers, and not all is well. `stream delete-message`: a
+    replica has still to erase its files."""
     NOT_TAKEN = 11
     """A server does not start, as its cluster does not take it back."""
     INTERRUPTED = 130

@@ -38,6 +38,7 @@ from liftbridge.cli.stream_contents import (
     state_of,
 )
 from liftbridge.cli.stream_copy import add_copy
+from liftbridge.cli.stream_erasure import add_delete_message
 from liftbridge.cli.stream_info import more_subjects, show
 from liftbridge.cli.stream_readers import show_readers
 from liftbridge.cli.stream_settings import CREATABLE, add_settings
@@ -74,6 +75,10 @@ def parser() -> argparse.ArgumentParser:
     add_purge(clear)
     clear.set_defaults(run=purge_command)
     add_connection(clear)
+
+    erase = actions.add_parser("delete-message", help="erase messages on all replicas")
+    _add_name(erase)
+    add_delete_message(erase)
 
     add_copy(actions.add_parser("copy", help="copy a stream with its offsets, also to another cluster"))
 

@@ -14,6 +14,7 @@ from liftbridge.client.cluster import (
 )
 from liftbridge.client.cluster_backups import StreamCursor, StreamExport
 from liftbridge.client.cluster_calls import Problem
+from liftbridge.client.cluster_erasures import Erasure, PendingErasure
 from liftbridge.client.cluster_groups import (
     ConsumerGroup,
     ConsumerGroups,
@@ -93,6 +94,8 @@ __all__ = [
     "StreamDescription",
     "StreamSettings",
     "PurgedPartition",
+    "Erasure",
+    "PendingErasure",
     "Move",
     "ElectedLeader",
     "StreamCursor",

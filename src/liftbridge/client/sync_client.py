@@ -352,6 +352,7 @@ class Cluster(_Facade[cluster.Cluster]):
     restore_messages = _blocking(cluster.Cluster.restore_messages)
     edit_stream = _blocking(cluster.Cluster.edit_stream)
     purge_stream = _blocking(cluster.Cluster.purge_stream)
+    delete_message = _blocking(cluster.Cluster.delete_message)
     streams = _blocking(cluster.Cluster.streams)
 
 

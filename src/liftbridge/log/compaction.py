@@ -18,6 +18,8 @@ with the offsets and the epoch of the old one. An empty batch is removed, but th
 leaves a control batch, so that the start of the epoch stays known. Compressed or encrypted bodies are opened
 with the codec of their segment, and sealed with that of the new one.
 
+An erasure (`erasure.py`) writes a segment in the same way. It leaves a gap in the place of an empty batch.
+
 Invariants:
 
 - Nothing at or above the limit is removed. Below it, the last record of a key is removed only if it is a
@@ -155,6 +157,17 @@ class Compaction:
         point = CleanPoint(reached, now_ns, sum(each.tombstones for each in measured))
         write_state(self.log.directory, state.after(point, since_ns))
         return self._result(reached, removed, merged, unfinished=self.full and reached > clean)
+
+    def erase(self, sealed: SealedSegment, offsets: Sequence[int], now_ns: int) -> None:
+        """Write a segment without holes again, without the records that it has at these offsets. Blocks.
+
+        Raises CorruptBatchError, and the errors of `run`.
+        """
+        keys = CompactionKeys(self.options.compact_memory_bytes, 0, os.urandom(16))
+        keys.erase(offsets)
+        at = self.sealed.index(sealed)
+        before = Before.of(self.sealed[at - 1].summary) if at else Before()
+        self._rewrite([_Measured(sealed, before, sealed.size, len(offsets))], keys, now_ns)
 
     def _result(self, clean: int, removed: int, merged: int, *, unfinished: bool = False) -> Compacted:
         count = len(self.sealed)

@@ -40,7 +40,7 @@ _SWAP = ".swap"
 _HALF_MADE = (".tmp", ".cleaned")
 _KEPT = ".damaged"
 _STARTS = ("start", "start.copy")
-_NOTES = (*_STARTS, "compaction", "sync-failed")  # other files of the server
+_NOTES = (*_STARTS, "compaction", "erased", "sync-failed")  # other files of the server
 
 
 def is_segment_name(name: str) -> bool:

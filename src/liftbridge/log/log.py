@@ -4,7 +4,7 @@ A log is a directory of segments. `Log` has the parts that work with them:
 
 - `writer` appends messages and syncs them (`writer.py`).
 - `reader` reads (`reader.py`).
-- `maintenance` has retention, truncation, compaction and repair (`maintenance.py`).
+- `maintenance` has retention, truncation, compaction, erasure and repair (`maintenance.py`).
 
 Each part says which threads may call it. The attributes of `Log` can be read in any thread.
 
@@ -104,6 +104,15 @@ class Log:
         state.options = options
         state.codecs.configure(options)
         state.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
+
+    def hide(self, offsets: tuple[int, ...]) -> None:
+        """Let reads of messages skip exactly these offsets, which are ascending. The files do not change."""
+        self._state.erased = offsets
+
+    @property
+    def replacements(self) -> int:
+        """Grows with each truncation and repair. After them, the log may have erased records again."""
+        return self._state.replacements
 
     @property
     def directory(self) -> Path:

@@ -1,10 +1,10 @@
-"""Changes what a log already has: retention, truncation, compaction and repair.
+"""Changes what a log already has: retention, truncation, compaction, erasure and repair.
 
 Retention removes whole segments, the oldest first, and never the active one. The limits apply in the order
 age, messages, bytes. The age limit removes the leading segments whose last record is too old. For messages
 and bytes, the total counts back from the newest segment. The first segment that exceeds the limit is removed
 with all older ones. So at most the limit remains, or only the active segment. Leading segments with expired
-records only are removed, too.
+records only are removed, too. A segment that an erasure has sealed early still counts as active.
 
 Two facts give a minimum age for the records of a segment: its last timestamp, and the creation of the
 segments after it. The second one counts if the clock was fast, because the timestamp is meaningless then. If
@@ -24,12 +24,15 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, CLOCK_TOLERANCE_NS, SEGMENT_HEADER_BYTES, Segment
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction import Compacted, Compaction
+from liftbridge.log.erasure import Erased, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
+from liftbridge.log.files import sync_directory
 from liftbridge.log.range_repair import Copied, RangeRepair, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import Damage
@@ -55,7 +58,7 @@ class LogMaintenance:
         self._expiries_clock = machine_clock.history  # by which they were computed
         self._removed: list[SealedSegment] = []  # their files remain to be deleted
         self._lock = threading.Lock()
-        self._repairs = 0  # running or waiting
+        self._urgent = 0  # repairs and erasures, running or waiting
 
     # ---- retention ----
 
@@ -140,16 +143,17 @@ class LogMaintenance:
         """Return how many leading segments to remove at a time (ns). Blocks. Raises OSError, LogError."""
         segments, options = self._state.segments, self._state.options
         sealed, active = segments.sealed, segments.active
-        count = 0
+        count = old = 0
         if options.retention_max_age_ns:
-            count = self._count_old(segments, now_ns - options.retention_max_age_ns)
+            count = old = self._count_old(segments, now_ns - options.retention_max_age_ns)
         if options.retention_max_messages:
             records = [each.summary.count for each in sealed[count:]]
             count += _count_beyond(records, active.count, options.retention_max_messages)
         if options.retention_max_bytes:
             sizes = [each.size for each in sealed[count:]]
             count += _count_beyond(sizes, active.end - SEGMENT_HEADER_BYTES, options.retention_max_bytes)
-        return max(count, self._count_expired(sealed, now_ns))
+        count = min(count, len(sealed) - sealed_early(self._state, segments))
+        return max(count, old, self._count_expired(sealed, now_ns))
 
     def _count_old(self, segments: Segments, oldest: int) -> int:
         corrected = machine_clock.corrected
@@ -205,6 +209,7 @@ class LogMaintenance:
                 state.failed = error
                 raise
             writer.replace_segments(tuple(sealed), fresh)
+            state.replacements += 1
             return fresh.next_offset
 
     def begin_at(self, offset: int) -> None:
@@ -224,6 +229,7 @@ class LogMaintenance:
                 raise
             writer.replace_segments((), fresh)
             writer.noted_start = None
+            state.replacements += 1
 
     # ---- compaction ----
 
@@ -241,29 +247,33 @@ class LogMaintenance:
         Raises CleaningStoppedError; OSError if the disk is full or fails: the log is usable, and may be
         compacted in part; LogFailedError, LogClosedError.
         """
-        state, writer = self._state, self._writer
         with self._lock:
-            writer.sync_sealed()
-            with writer.sync_lock, state.lock:  # so nobody is writing an index file of these segments
-                state.check_usable()
-                durable = len(state.segments.sealed) - len(writer.unsynced)
-                sealed = state.segments.sealed[:durable]
-            return Compaction(
-                log=state,
-                options=state.options,
-                sealed=sealed,
-                throttle=throttle,
-                check_usable=self._check_compactable,
-                offset_at_or_after=self._reader.offset_at_or_after,
-                replace=lambda old, new, opened: self._install(old, [(new, opened)]),
-            ).run(now_ns, limit_offset, go_on=go_on)
+            return self._compaction(throttle, self._check_compactable).run(now_ns, limit_offset, go_on=go_on)
+
+    def _compaction(self, throttle: Throttle, check_usable: Callable[[], None]) -> Compaction:
+        """Sync the sealed segments, and return a run over them."""
+        state, writer = self._state, self._writer
+        writer.sync_sealed()
+        with writer.sync_lock, state.lock:  # so nobody is writing an index file of these segments
+            state.check_usable()
+            durable = len(state.segments.sealed) - len(writer.unsynced)
+            sealed = state.segments.sealed[:durable]
+        return Compaction(
+            log=state,
+            options=state.options,
+            sealed=sealed,
+            throttle=throttle,
+            check_usable=check_usable,
+            offset_at_or_after=self._reader.offset_at_or_after,
+            replace=lambda old, new, opened: self._install(old, [(new, opened)]),
+        )
 
     def _check_compactable(self) -> None:
-        """A repair interrupts a compaction, because readers may wait for it."""
+        """A repair or an erasure interrupts a compaction, because somebody waits for it."""
         self._state.check_usable()
-        if self._repairs:
+        if self._urgent:
             raise CleaningStoppedError(
-                f"{self._state.directory}: compaction ends for a repair; the next run goes on"
+                f"{self._state.directory}: compaction ends for a repair or an erasure; the next run goes on"
             )
 
     def _install(self, old: Sequence[SealedSegment], new: Sequence[tuple[SealedSegment, Segment]]) -> None:
@@ -292,6 +302,48 @@ class LogMaintenance:
             for each in old:
                 open_segments.forget(each)
 
+    @contextmanager
+    def _before_compaction(self) -> Iterator[None]:
+        """Hold the lock. A compaction that has it ends early."""
+        with self._state.lock:
+            self._urgent += 1
+        try:
+            with self._lock:
+                yield
+        finally:
+            with self._state.lock:
+                self._urgent -= 1
+
+    def _seal(self, offset: int) -> Segment:
+        """Seal the active segment if it has this offset. Returns the active one."""
+        with self._state.lock:
+            self._state.check_usable()
+            active = self._writer.open_active()
+            if active.base_offset <= offset < active.next_offset:
+                return self._writer.roll(time.time_ns())
+            return active
+
+    # ---- erasure ----
+
+    def erase(self, offsets: Sequence[int], throttle: Throttle) -> Erased:
+        """Remove the records at these offsets from the files, durably. The offsets stay empty.
+
+        Offsets without a record cost a short read. Raises the errors of `compact`. Some records may be
+        erased then.
+        """
+        state = self._state
+
+        def compaction(offset: int) -> Compaction:
+            self._seal(offset)
+            return self._compaction(throttle, state.check_usable)
+
+        with self._before_compaction():
+            state.check_usable()
+            self._delete_removed()
+            if any(offset < state.segments.start for offset in offsets):
+                sync_directory(state.directory)  # retention does not make its deletions durable
+            return erase_records(state, self._reader, offsets, compaction)
+
     # ---- repair ----
 
     def fill(self, offset: int, copied: Sequence[Copied]) -> list[Damage]:
@@ -304,22 +356,15 @@ class LogMaintenance:
         Returns what is still damaged in the segment. Raises RangeMismatchError if something does not belong
         there; OSError, with the log usable and nothing lost; LogFailedError, LogClosedError.
         """
-        with self._state.lock:
-            self._repairs += 1
-        try:
-            with self._lock:
+        with self._before_compaction():
+            try:
                 return self._fill(offset, copied)
-        finally:
-            with self._state.lock:
-                self._repairs -= 1
+            finally:
+                self._state.replacements += 1
 
     def _fill(self, offset: int, copied: Sequence[Copied]) -> list[Damage]:
         state, writer = self._state, self._writer
-        with state.lock:
-            state.check_usable()
-            active = writer.open_active()
-            if active.base_offset <= offset < active.next_offset:
-                active = writer.roll(time.time_ns())
+        active = self._seal(offset)
         writer.sync_sealed()
         with writer.sync_lock:  # so nobody is writing an index file of the segment
             segments = state.segments

@@ -9,6 +9,9 @@ It raises BlockingIOError if it would have to wait, and the caller repeats it in
 A read uses one value of `LogState.segments`. If a segment was removed or replaced meanwhile, it starts again
 with the current one.
 
+Reads of messages skip erased offsets, whether the files still have them or not. Other replicas get what the
+files have, and erase it themselves.
+
 Damage is local. What recovery or a read finds damaged is a hole in the offsets. Reads there raise
 CorruptBatchError, and all other reads continue.
 
@@ -19,7 +22,7 @@ from __future__ import annotations
 
 import os
 import threading
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -146,13 +149,19 @@ class LogReader:
             offset = max(offset, segments.start)
             if offset >= min(limit, segments.active.next_offset):
                 return b"", offset
+            end, erased = limit, self._state.erased
+            if erased and offset <= erased[-1]:
+                end = min(limit, erased[bisect_left(erased, offset)])
+                if end == offset:
+                    offset += 1
+                    continue
             segment = self._open_holder(segments, offset, nowait)
             if segment is None:
                 continue
-            read = methodcaller("read_frames", offset, limit, prefix, max_bytes, nowait, 0, only)
+            read = methodcaller("read_frames", offset, end, prefix, max_bytes, nowait, 0, only)
             frames, following = self._past_damage(segments, offset, segment, nowait, read)
             assert following > offset, "a read must make progress"
-            if frames or following < segment.next_offset or only is not None:
+            if frames or following < min(end, segment.next_offset) or only is not None:
                 return frames, following
             offset = following
 
@@ -176,12 +185,20 @@ class LogReader:
             offset = min(offset, segments.active.next_offset - 1)
             if offset < max(floor, segments.start):
                 return b"", offset
+            lowest, erased = floor, self._state.erased
+            if erased and offset >= erased[0]:
+                lowest = max(floor, erased[bisect_right(erased, offset) - 1] + 1)
+                if lowest > offset:
+                    offset -= 1
+                    continue
             segment = self._open_holder(segments, offset, nowait)
             if segment is None:
                 continue
-            read = methodcaller("read_frames_reverse", offset, floor, prefix, max_bytes, nowait, 0, only)
+            read = methodcaller("read_frames_reverse", offset, lowest, prefix, max_bytes, nowait, 0, only)
             frames, following = self._past_damage(segments, offset, segment, nowait, read)
             assert following < offset, "a read must make progress"
+            if lowest > floor:
+                following = max(following, lowest - 1)  # the segment skips all that is below its floor
             if frames or only is not None:
                 return frames, following
             offset = following
@@ -285,6 +302,13 @@ class LogReader:
                 read = partial(message_digests, first=place, limit=limit, max_bytes=max_bytes)
                 digests, following = self._past_damage(segments, place, segment, False, read)
                 return digests, following, min(max_bytes, segment.end)
+
+    def has(self, offset: int) -> bool:
+        """Return whether the files have a record at an offset, even an expired or hidden one. Blocks.
+
+        Raises the errors of `digests`.
+        """
+        return bool(self.digests(offset, offset + 1, PIECE_BYTES)[0])
 
     def damage_at(self, offset: int) -> list[Damage]:
         """Read the segment with this offset, and return its damage. Blocks. Raises OSError, LogError."""

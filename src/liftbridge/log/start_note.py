@@ -47,14 +47,15 @@ def recover_start(directory: Path) -> int | None:
 
 
 def _read_all(directory: Path) -> list[int | None]:
-    return [_read(directory / name) for name in NOTES]
+    return [read_number(directory / name, _MAGIC) for name in NOTES]
 
 
 def _newest(noted: list[int | None]) -> int | None:
     return max((offset for offset in noted if offset is not None), default=None)
 
 
-def _read(path: Path) -> int | None:
+def read_number(path: Path, magic: bytes) -> int | None:
+    """Return the number in a note of this form, or None if it is missing or damaged. Raises OSError."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -62,8 +63,14 @@ def _read(path: Path) -> int | None:
     body, checksum = content[: _BODY.size], content[_BODY.size :]
     if len(body) < _BODY.size or checksum != _CHECKSUM.pack(crc32c(body)):
         return None
-    magic, offset = _BODY.unpack(body)
-    return offset if magic == _MAGIC and offset >= 0 else None
+    found, number = _BODY.unpack(body)
+    return number if found == magic and number >= 0 else None
+
+
+def write_number(path: Path, magic: bytes, number: int) -> None:
+    """Replace a note of this form durably. Raises OSError."""
+    body = _BODY.pack(magic, number)
+    replace_file(path, body + _CHECKSUM.pack(crc32c(body)))
 
 
 def note_start(directory: Path, offset: int) -> None:
@@ -72,10 +79,9 @@ def note_start(directory: Path, offset: int) -> None:
     If that fails, both notes are deleted. Retention has to continue on a full disk, and with an old note, the
     files that it deletes would count as lost. Raises OSError if the notes cannot be deleted either.
     """
-    body = _BODY.pack(_MAGIC, offset)
     try:
         for name in NOTES:
-            replace_file(directory / name, body + _CHECKSUM.pack(crc32c(body)))
+            write_number(directory / name, _MAGIC, offset)
     except OSError:
         remove_notes(directory)
 

@@ -70,6 +70,8 @@ class LogState:
         segments: the segments at this moment.
         attributes: the attributes of all sealed segments combined, also of removed ones.
         known: what the log knows of its newest messages.
+        erased: the offsets whose records no subscriber may get, ascending. The files may still have them.
+        replacements: how often records were removed for others to take their offsets, or were repaired.
         failed: why the log accepts no more changes, or None.
         read_only: the error of the file system since it is read-only, or None.
         closed: whether `Log.close` was called.
@@ -96,6 +98,8 @@ class LogState:
             self.attributes |= each.summary.attributes
         self.known = KnownMessages()
         self.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
+        self.erased: tuple[int, ...] = ()
+        self.replacements = 0
         self.failed: Exception | None = None
         self.read_only: OSError | None = None
         self.closed = False

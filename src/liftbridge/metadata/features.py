@@ -29,7 +29,7 @@ from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.mirror_operations import MirrorOperation
 from liftbridge.metadata.operations import AddPartitions, CreateStream, DeleteStream, JoinGroup, Operation
 from liftbridge.metadata.replica_operations import Balance, ChangeLeaders, Mode, ReassignPartitions
-from liftbridge.metadata.stream_operations import EditStream, PurgeStream
+from liftbridge.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
 from liftbridge.stream_settings import FIELDS
 
 # The feature level of this version.
@@ -54,6 +54,7 @@ _LEVELS: dict[type[object], int] = {
     Balance: 1,
     AdmitBroker: COMPARISON_LEVEL,
     PurgeStream: 3,
+    EraseMessages: 4,
     ReassignPartitions: 1,  # the first version could decode it, but did not use it and ended it differently
 }
 

@@ -61,6 +61,30 @@ class Guarantees:
 NO_MORE = Guarantees()
 
 
+@dataclass(frozen=True, slots=True)
+class Erasures:
+    """The erased messages of a partition (`erasures.py`).
+
+    Attributes:
+        offsets: those of the latest erasures, the oldest erasure first.
+        forgotten: the number of earlier erasures. Every replica has completed them.
+        end: one more than the highest offset that was ever erased.
+    """
+
+    offsets: tuple[int, ...] = ()
+    forgotten: int = 0
+    end: int = 0
+
+    @property
+    def count(self) -> int:
+        """The number of all erasures so far."""
+        return self.forgotten + len(self.offsets)
+
+
+# Shared by the partitions without erased messages.
+NO_ERASURES = Erasures()
+
+
 class Partition(NamedTuple):
     """A partition of a stream.
 
@@ -92,6 +116,7 @@ class Partition(NamedTuple):
         purged: messages below this offset were removed by request. A log may still have them, but hides them.
         compares_on_resume: whether a broker of a replica has restarted while the partition was paused. Its
             log may lack messages, so a resume first compares the logs.
+        erasures: the messages that were erased by request. A log may still have them, but hides them.
     """
 
     id: int
@@ -112,6 +137,7 @@ class Partition(NamedTuple):
     running_for_move: bool = False
     purged: int = 0
     compares_on_resume: bool = False
+    erasures: Erasures = NO_ERASURES
 
     @property
     def moving(self) -> bool:

@@ -38,6 +38,8 @@ from liftbridge.metadata.groups import Group, Groups
 from liftbridge.metadata.mirror_operations import MirrorOperation
 from liftbridge.metadata.model import (
     NEVER,
+    NO_ERASURES,
+    Erasures,
     Partition,
     Stream,
     Times,
@@ -512,6 +514,9 @@ def _encode_stream(stream: Stream) -> internal_pb2.StreamState:
                 running_for_move=partition.running_for_move,
                 purged=partition.purged,
                 compares_on_resume=partition.compares_on_resume,
+                erased=partition.erasures.offsets,
+                erased_forgotten=partition.erasures.forgotten,
+                erased_end=partition.erasures.end,
             )
             for partition in stream.partitions
         ],
@@ -552,6 +557,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> Stream:
                 running_for_move=partition.running_for_move,
                 purged=partition.purged,
                 compares_on_resume=partition.compares_on_resume,
+                erasures=_erasures(partition),
             )
             for partition_id, partition in enumerate(message.partitions)
         ),
@@ -561,6 +567,12 @@ def _decode_stream(message: internal_pb2.StreamState) -> Stream:
         guarantees=decode_guarantees(message.guarantees),
         after_deletion=message.after_deletion,
     )
+
+
+def _erasures(partition: internal_pb2.PartitionState) -> Erasures:
+    if not partition.erased:
+        return NO_ERASURES
+    return Erasures(tuple(partition.erased), partition.erased_forgotten, partition.erased_end)
 
 
 def _times(first_ns: int, latest_ns: int) -> Times:

@@ -1,4 +1,4 @@
-"""The effect of editing and purging on a stream: from one immutable value to the next.
+"""The effect of editing, purging and erasing on a stream: from one immutable value to the next.
 
 Invariants:
 - `purged` of a partition never falls. What it hides is never shown again.
@@ -13,10 +13,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.metadata.elections import with_isr
+from liftbridge.metadata.erasures import check_room, with_erased
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.model import Guarantees, Partition, Stream, StreamSettings
 from liftbridge.metadata.pausing import no_such_partition
-from liftbridge.metadata.stream_operations import EditStream, PurgeStream, StreamOperation
+from liftbridge.metadata.stream_operations import EditStream, EraseMessages, PurgeStream, StreamOperation
 from liftbridge.metadata.stream_subjects import edited_subjects
 from liftbridge.stream_settings import FIELDS
 
@@ -29,19 +30,30 @@ def check_change(stream: Stream, operation: StreamOperation) -> None:
             raise invalid(f"there is no setting {unknown[0]!r}")
         edited_subjects(stream, operation.add_subjects, operation.remove_subjects)
         return
+    if isinstance(operation, EraseMessages):
+        _check_offsets_hold(stream, operation.partition, operation.leader_epoch)
+        check_room(stream, operation)
+        return
     for purge in operation.partitions:
-        if not 0 <= purge.partition < len(stream.partitions):
-            raise no_such_partition(stream, purge.partition)
-        if stream.partitions[purge.partition].unclean_epoch > purge.leader_epoch:
-            raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
-                f"partition {purge.partition} of stream {stream.name!r} has lost messages in an unclean "
-                "election since this was asked, and other ones may have their offsets; ask again",
-            )
+        _check_offsets_hold(stream, purge.partition, purge.leader_epoch)
+
+
+def _check_offsets_hold(stream: Stream, partition: int, leader_epoch: int) -> None:
+    """Check that the committed offsets of a partition mean the same messages as in a leader epoch."""
+    if not 0 <= partition < len(stream.partitions):
+        raise no_such_partition(stream, partition)
+    if stream.partitions[partition].unclean_epoch > leader_epoch:
+        raise MetadataError(
+            MetadataCode.FAILED_PRECONDITION,
+            f"partition {partition} of stream {stream.name!r} has lost messages in an unclean "
+            "election since this was asked, and other ones may have their offsets; ask again",
+        )
 
 
 def changed(index: int, stream: Stream, operation: StreamOperation) -> Stream:
     """The stream as an operation, which has passed its check, makes it."""
+    if isinstance(operation, EraseMessages):
+        return with_erased(stream, operation)
     if isinstance(operation, PurgeStream):
         partitions = list(stream.partitions)
         for purge in operation.partitions:

@@ -1,4 +1,4 @@
-"""Operations that change an existing stream: its settings and subjects, and where its messages begin.
+"""Operations that change an existing stream: its settings and subjects, and which messages it has.
 
 `stream_changes.py` has their effects.
 
@@ -107,7 +107,44 @@ class PurgeStream:
         return envelope(internal_pb2.PURGE_STREAM, body)
 
 
-StreamOperation: TypeAlias = EditStream | PurgeStream
+@dataclass(frozen=True, slots=True)
+class EraseMessages:
+    """Erase messages of a partition on all its replicas (`erasures.py`).
+
+    NOT_FOUND and FAILED_PRECONDITION as in `PurgeStream`. RESOURCE_EXHAUSTED if replicas have not completed
+    too many earlier erasures.
+
+    Attributes:
+        name, stream_id: as in `DeleteStream`.
+        partition: its id.
+        offsets: of the messages.
+        leader_epoch: of the leader that has found them committed.
+        confirmed: so many erasures of the partition are complete on the brokers `confirmed_by`.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    partition: int
+    offsets: tuple[int, ...]
+    leader_epoch: int
+    confirmed: int = 0
+    confirmed_by: tuple[str, ...] = ()
+
+    def encode(self) -> bytes:
+        """The stored form."""
+        body = internal_pb2.EraseMessages(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partition=self.partition,
+            offsets=self.offsets,
+            leader_epoch=self.leader_epoch,
+            confirmed=self.confirmed,
+            confirmed_by=self.confirmed_by,
+        )
+        return envelope(internal_pb2.ERASE_MESSAGES, body)
+
+
+StreamOperation: TypeAlias = EditStream | PurgeStream | EraseMessages
 
 
 def _decode_edit(body: bytes) -> EditStream:
@@ -134,7 +171,21 @@ def _decode_purge(body: bytes) -> PurgeStream:
     )
 
 
+def _decode_erase(body: bytes) -> EraseMessages:
+    message = internal_pb2.EraseMessages.FromString(body)
+    return EraseMessages(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partition=message.partition,
+        offsets=tuple(message.offsets),
+        leader_epoch=message.leader_epoch,
+        confirmed=message.confirmed,
+        confirmed_by=tuple(message.confirmed_by),
+    )
+
+
 DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
     internal_pb2.EDIT_STREAM: _decode_edit,
     internal_pb2.PURGE_STREAM: _decode_purge,
+    internal_pb2.ERASE_MESSAGES: _decode_erase,
 }

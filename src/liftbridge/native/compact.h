@@ -10,6 +10,7 @@
  *
  * - A record whose offset is not below `limit` survives, and so does a record without a key or with an empty one,
  *   unless it has expired.
+ * - An erasure removes the records at the given offsets, and no others.
  * - Surviving records are copied unchanged.
  */
 #ifndef LIFTBRIDGE_COMPACT_H
@@ -219,6 +220,8 @@ typedef struct {
     int64_t now;              /* ns since the epoch */
     const clock_errors *clock;
     int64_t counted_from;     /* tombstones from this offset up to the limit are counted */
+    const int64_t *erased;    /* the offsets of an erasure, ascending; no other rule applies then */
+    size_t erased_count;
 } survival;
 
 typedef struct {
@@ -228,8 +231,23 @@ typedef struct {
     uint16_t attributes;
 } survivors;
 
+static inline int is_erased(const survival *rules, int64_t offset)
+{
+    size_t low = 0, high = rules->erased_count;
+    while (low < high) {
+        size_t middle = low + (high - low) / 2;
+        if (rules->erased[middle] < offset)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low < rules->erased_count && rules->erased[low] == offset;
+}
+
 static inline int record_survives(const key_map *map, const survival *rules, const compact_record *record)
 {
+    if (rules->erased_count)
+        return !is_erased(rules, record->offset);
     if (record->offset >= rules->limit)
         return 1;
     if (record->expiry && record->offset < rules->expired_below &&
@@ -295,10 +313,12 @@ static const char *survivors_copy(const key_map *map, const survival *rules, con
 
 /*
  * Changes the header of a batch to that of its surviving records. Offset, last delta and epoch stay. Without surviving
- * records, it becomes a control batch, which marks the start of the epoch.
+ * records, it becomes a control batch, which marks the start of the epoch. With `gap`, that batch also stands for the
+ * offsets of the old one.
  */
-static inline void survivors_header(batch_info *info, const survivors *kept)
+static inline void survivors_header(batch_info *info, const survivors *kept, int gap)
 {
+    uint32_t offsets = (uint32_t)(batch_next(info) - info->base_offset);
     info->attributes = kept->count ? kept->attributes | (info->attributes & (BATCH_IDS | BATCH_NUMBERS)) : BATCH_CONTROL;
     info->count = kept->count;
     info->raw_length = (uint32_t)kept->length;
@@ -308,7 +328,7 @@ static inline void survivors_header(batch_info *info, const survivors *kept)
         info->base_timestamp = kept->first_timestamp;
         info->max_timestamp = kept->max_timestamp;
     } else {
-        info->last_delta = 0;
+        info->last_delta = gap ? offsets : 0;
         info->max_timestamp = info->base_timestamp;
     }
 }

@@ -24,6 +24,8 @@ cdef extern from "native/compact.h" nogil:
         int64_t now
         const clock_errors* clock
         int64_t counted_from
+        const int64_t* erased
+        size_t erased_count
 
     ctypedef struct survivors:
         size_t length
@@ -39,7 +41,7 @@ cdef extern from "native/compact.h" nogil:
     const char* survivors_copy(
         const key_map* keys, const survival* rules, const uint8_t* records, const batch_info* info, uint8_t* out,
         survivors* kept)
-    void survivors_header(batch_info* info, const survivors* kept)
+    void survivors_header(batch_info* info, const survivors* kept, bint gap)
 
 cdef enum:
     COMPACT_PIECE = 1024 * 1024  # bytes per step and per write
@@ -69,6 +71,7 @@ cdef class CompactionKeys:
     cdef key_map keys
     cdef survival rules
     cdef ClockErrors clock
+    cdef int64_t* erased
 
     def __cinit__(self, uint64_t memory_bytes, uint64_t records, const uint8_t[::1] secret not None):
         cdef uint64_t most = memory_bytes // sizeof(key_slot)
@@ -86,6 +89,7 @@ cdef class CompactionKeys:
 
     def __dealloc__(self):
         free(self.keys.slots)
+        free(self.erased)
 
     def __len__(self):
         return self.keys.used
@@ -109,6 +113,19 @@ cdef class CompactionKeys:
         self.clock = clock_known
         self.rules.clock = &self.clock.known
         self.rules.counted_from = counted_from
+
+    def erase(self, offsets):
+        """Set the only rule: the records at these offsets are removed. Call it once, with at least one offset."""
+        cdef list ascending = sorted(offsets)
+        cdef size_t at
+        assert ascending and self.erased == NULL
+        self.erased = <int64_t*>calloc(len(ascending), sizeof(int64_t))
+        if self.erased == NULL:
+            raise MemoryError
+        for at in range(<size_t>len(ascending)):
+            self.erased[at] = ascending[at]
+        self.rules.erased = self.erased
+        self.rules.erased_count = len(ascending)
 
 
 cdef class CompactionOutput:
@@ -319,18 +336,18 @@ cdef class CompactionWalk:
                 if reason != NULL:
                     window_bad(&self.w, self.position, reason)
                     break
-                if self._count(&info, &kept):
+                if self._count(&info, &kept, False):
                     # This is an estimate for compressed batches.
                     self.kept_bytes += (info.length - BATCH_HEADER) * kept.length // max(info.raw_length, 1)
                 if self._pass(&info, start):
                     break
         return self._end_step(start)
 
-    cdef bint _count(self, const batch_info* info, const survivors* kept) noexcept nogil:
+    cdef bint _count(self, const batch_info* info, const survivors* kept, bint gap) noexcept nogil:
         """Count a batch without its body. Returns whether anything of it remains."""
         self.removed += info.count - kept.count
         self.kept_tombstones += kept.tombstones
-        if kept.count or info.attributes & BATCH_CONTROL or info.epoch > self.epoch:
+        if kept.count or gap or info.attributes & BATCH_CONTROL or info.epoch > self.epoch:
             self.kept_bytes += BATCH_HEADER
             return True
         return False
@@ -339,6 +356,7 @@ cdef class CompactionWalk:
         """Copy the surviving records of the next batches to `output`."""
         cdef uint64_t start = self.position
         cdef batch_info info, header
+        cdef bint gap
         cdef survivors kept
         cdef const uint8_t* batch
         cdef const uint8_t* records
@@ -354,9 +372,12 @@ cdef class CompactionWalk:
                 if reason != NULL:
                     window_bad(&self.w, self.position, reason)
                     break
-                if self._count(&info, &kept):
+                # An erased message may be the last of the log. A follower needs a gap to get behind it.
+                gap = keys.rules.erased_count or (
+                    info.attributes & BATCH_CONTROL and batch_next(&info) == self.segment.next_offset)
+                if self._count(&info, &kept, gap):
                     header = info
-                    survivors_header(&header, &kept)
+                    survivors_header(&header, &kept, gap)
                     self.kept_bytes += header.length - BATCH_HEADER
                     output._finish_batch(&header)
                 if self._pass(&info, start):

@@ -60,6 +60,9 @@ class ClusterServicer(purerpc.Servicer):
     async def PurgeStream(self, input_message):
         raise NotImplementedError()
 
+    async def DeleteMessages(self, input_message):
+        raise NotImplementedError()
+
     @property
     def service(self) -> purerpc.Service:
         service_obj = purerpc.Service(
@@ -236,6 +239,15 @@ class ClusterServicer(purerpc.Servicer):
                 liftbridge_dot_proto_dot_cluster__pb2.PurgeStreamResponse,
             )
         )
+        service_obj.add_method(
+            "DeleteMessages",
+            self.DeleteMessages,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteMessagesRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteMessagesResponse,
+            )
+        )
         return service_obj
 
 
@@ -395,5 +407,13 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.PurgeStreamRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.PurgeStreamResponse,
+            )
+        )
+        self.DeleteMessages = self._client.get_method_stub(
+            "DeleteMessages",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteMessagesRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.DeleteMessagesResponse,
             )
         )

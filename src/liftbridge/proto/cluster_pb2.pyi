@@ -406,6 +406,42 @@ class PurgeStreamResponse(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[PurgedPartition]
     def __init__(self, partitions: _Optional[_Iterable[_Union[PurgedPartition, _Mapping]]] = ...) -> None: ...
 
+class DeleteMessagesRequest(_message.Message):
+    __slots__ = ("stream", "partition", "offsets", "stream_id")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    stream_id: str
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ...) -> None: ...
+
+class PendingErasure(_message.Message):
+    __slots__ = ("broker", "reason", "working")
+    BROKER_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    WORKING_FIELD_NUMBER: _ClassVar[int]
+    broker: str
+    reason: str
+    working: bool
+    def __init__(self, broker: _Optional[str] = ..., reason: _Optional[str] = ..., working: bool = ...) -> None: ...
+
+class DeleteMessagesResponse(_message.Message):
+    __slots__ = ("stream_id", "partition", "empty", "erased_on", "pending")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    EMPTY_FIELD_NUMBER: _ClassVar[int]
+    ERASED_ON_FIELD_NUMBER: _ClassVar[int]
+    PENDING_FIELD_NUMBER: _ClassVar[int]
+    stream_id: str
+    partition: int
+    empty: _containers.RepeatedScalarFieldContainer[int]
+    erased_on: _containers.RepeatedScalarFieldContainer[str]
+    pending: _containers.RepeatedCompositeFieldContainer[PendingErasure]
+    def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ...) -> None: ...
+
 class DescribeStreamsResponse(_message.Message):
     __slots__ = ("streams", "problems")
     STREAMS_FIELD_NUMBER: _ClassVar[int]

@@ -18,6 +18,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ADD_PARTITIONS: _ClassVar[OperationKind]
     EDIT_STREAM: _ClassVar[OperationKind]
     PURGE_STREAM: _ClassVar[OperationKind]
+    ERASE_MESSAGES: _ClassVar[OperationKind]
     CHECK_MIRROR: _ClassVar[OperationKind]
     STOP_MIRROR: _ClassVar[OperationKind]
     PROMOTE_MIRROR: _ClassVar[OperationKind]
@@ -45,6 +46,7 @@ SET_STREAM_READONLY: OperationKind
 ADD_PARTITIONS: OperationKind
 EDIT_STREAM: OperationKind
 PURGE_STREAM: OperationKind
+ERASE_MESSAGES: OperationKind
 CHECK_MIRROR: OperationKind
 STOP_MIRROR: OperationKind
 PROMOTE_MIRROR: OperationKind
@@ -227,6 +229,24 @@ class PurgeStream(_message.Message):
     stream_id: bytes
     partitions: _containers.RepeatedCompositeFieldContainer[Purge]
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Purge, _Mapping]]] = ...) -> None: ...
+
+class EraseMessages(_message.Message):
+    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMED_BY_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    partition: int
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    leader_epoch: int
+    confirmed: int
+    confirmed_by: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
     __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced")
@@ -519,7 +539,7 @@ class BrokerRecord(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ...) -> None: ...
 
 class PartitionState(_message.Message):
-    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume")
+    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ISR_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -539,6 +559,9 @@ class PartitionState(_message.Message):
     RUNNING_FOR_MOVE_FIELD_NUMBER: _ClassVar[int]
     PURGED_FIELD_NUMBER: _ClassVar[int]
     COMPARES_ON_RESUME_FIELD_NUMBER: _ClassVar[int]
+    ERASED_FIELD_NUMBER: _ClassVar[int]
+    ERASED_FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
+    ERASED_END_FIELD_NUMBER: _ClassVar[int]
     replicas: _containers.RepeatedScalarFieldContainer[str]
     isr: _containers.RepeatedScalarFieldContainer[str]
     leader: str
@@ -558,7 +581,10 @@ class PartitionState(_message.Message):
     running_for_move: bool
     purged: int
     compares_on_resume: bool
-    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ...) -> None: ...
+    erased: _containers.RepeatedScalarFieldContainer[int]
+    erased_forgotten: int
+    erased_end: int
+    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ...) -> None: ...
 
 class StreamState(_message.Message):
     __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "guarantees", "after_deletion", "more_subjects")
@@ -1112,6 +1138,52 @@ class PurgeAnswer(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     partitions: _containers.RepeatedCompositeFieldContainer[PurgePosition]
     def __init__(self, partitions: _Optional[_Iterable[_Union[PurgePosition, _Mapping]]] = ...) -> None: ...
+
+class ErasureQuestion(_message.Message):
+    __slots__ = ("stream_id", "partition", "offsets", "applied", "wait")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    WAIT_FIELD_NUMBER: _ClassVar[int]
+    stream_id: bytes
+    partition: int
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    applied: int
+    wait: float
+    def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., applied: _Optional[int] = ..., wait: _Optional[float] = ...) -> None: ...
+
+class ErasureAnswer(_message.Message):
+    __slots__ = ("erased", "hindrance", "confirmed")
+    ERASED_FIELD_NUMBER: _ClassVar[int]
+    HINDRANCE_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    erased: bool
+    hindrance: str
+    confirmed: int
+    def __init__(self, erased: bool = ..., hindrance: _Optional[str] = ..., confirmed: _Optional[int] = ...) -> None: ...
+
+class ExplainQuestion(_message.Message):
+    __slots__ = ("stream_id", "partition", "offset")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    stream_id: bytes
+    partition: int
+    offset: int
+    def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class ErasurePlan(_message.Message):
+    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty")
+    LEADS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    EMPTY_FIELD_NUMBER: _ClassVar[int]
+    leads: bool
+    leader_epoch: int
+    high_watermark: int
+    empty: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PartitionsMoving(_message.Message):
     __slots__ = ("partitions", "applied", "move")

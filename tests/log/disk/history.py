@@ -48,7 +48,8 @@ class History:
 
     Attributes: `attempts` holds for each offset from 0 on which attempt wrote there, up to the last append
     begun; records below `floor` are there after a kill, below `synced` after a loss of power; the log begins
-    between `start` and `start_limit`.
+    between `start` and `start_limit`. The records at `erasing` may be missing, and those at `erased` are in
+    no file.
     """
 
     attempts: list[int] = field(default_factory=list)
@@ -56,6 +57,8 @@ class History:
     synced: int = 0
     start: int = 0
     start_limit: int = 0
+    erasing: frozenset[int] = frozenset()
+    erased: frozenset[int] = frozenset()
 
     def copy(self) -> History:
         """Return one that goes its own way."""
@@ -73,11 +76,26 @@ class History:
 
     def owed(self) -> tuple[object, ...]:
         """All that `check` goes by."""
-        return self.attempts, self.floor, self.start, self.start_limit
+        return (
+            self.attempts,
+            self.floor,
+            self.start,
+            self.start_limit,
+            sorted(self.erasing),
+            sorted(self.erased),
+        )
 
     def _on_append(self, base: int, count: int, attempt: int) -> None:
         # An append before at the same place was refused, or it would not be the same place.
         self.attempts[base:] = [attempt] * count
+        self.erasing = frozenset(each for each in self.erasing if each < base)
+        self.erased &= self.erasing
+
+    def _on_erase(self, offsets: list[int]) -> None:
+        self.erasing = self.erasing.union(offsets)
+
+    def _on_erased(self, offsets: list[int]) -> None:
+        self.erased = self.erased.union(offsets)
 
     def _on_appended(self, end: int) -> None:
         assert end == len(self.attempts)
@@ -123,13 +141,21 @@ class History:
             f"the log begins at {start}, not between {self.start} and {self.start_limit}"
         )
 
+    def _check_erased(self, log: Log) -> None:
+        files = [path.read_bytes() for path in log.directory.iterdir()] if self.erased else []
+        for offset in sorted(each for each in self.erased if each < len(self.attempts)):
+            field = api_pb2.Message(value=record(offset, self.attempts[offset]).value).SerializeToString()
+            assert not any(field in content for content in files), f"the erased record {offset} is in a file"
+
     def check(self, log: Log) -> Found:
         """Assert that an open log holds what it has to, byte for byte; return what it holds."""
         start, following = log.start_offset, log.next_offset
         self.check_bounds(start, following)
         found, errors = read_past_damage(log, encoded_messages)
         lost = {n for error in errors for n in range(error.first_offset, error.next_offset)}
-        offsets = [n for n in range(start, following) if n not in lost]
+        gone = {n for n in self.erasing - lost if not log.reader.has(n)}
+        offsets = [n for n in range(start, following) if n not in lost and n not in gone]
+        self._check_erased(log)
         owed = sorted(n for n in lost if self.start_limit <= n < self.floor)
         assert not owed, f"of what was told to be there, {owed} are lost"
         assert len(found) == len(offsets)
@@ -171,7 +197,7 @@ def check_directory(directory: Path, history: History, options: dict[str, int] =
     history = history.copy()
     attempt = max(history.attempts, default=0) + 1
     base = again.next_offset
-    history.attempts[base:] = [attempt] * 3
+    history._on_append(base, 3, attempt)
     assert (
         again.writer.append(batch(record(base + n, attempt) for n in range(3)), epoch=again.last_epoch)
         == base

@@ -22,11 +22,12 @@ from typing import Any
 
 from log_helpers import MEMORY, PREFIX, Record, batch, messages, open_log
 
-from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogFailedError, ReceivedBatches
+from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogFailedError, ReceivedBatches, Throttle
 
 Note = Callable[..., None]
 Step = tuple[str, int]
 SIZES = (0, 10, 30, 100, 100, 300, 600, 5000)
+ERASABLE = 3  # only multiples of it are erased, so that reads can insist on all other offsets
 
 
 @lru_cache(maxsize=8192)
@@ -187,6 +188,20 @@ def truncate(work: Workload, records: int) -> None:
     work.half_cut = log
 
 
+def erase(work: Workload, back: int) -> None:
+    """Erase two records, about `back` offsets before the end."""
+    log = work.log
+    if log is None:
+        return
+    last = (log.next_offset - back) // ERASABLE * ERASABLE
+    offsets = [each for each in (last - ERASABLE, last) if each >= log.start_offset]
+    work.note("erase", offsets=offsets)
+    with work.may_fail("erase", log):
+        done = log.maintenance.erase(offsets, Throttle())
+        assert log is work.half_cut or sorted(done.gone) == offsets
+        work.note("erased", offsets=done.gone)
+
+
 def read(work: Workload, max_bytes: int) -> None:
     """Read everything, in pieces of about `max_bytes`."""
     log = work.log
@@ -196,11 +211,17 @@ def read(work: Workload, max_bytes: int) -> None:
         offset, limit = log.start_offset, log.next_offset
         while offset < limit:
             frames, following = log.reader.read_frames(offset, limit, PREFIX, max_bytes)
-            assert frames, "nothing was read below the next offset"
+            assert following > offset, "nothing was read below the next offset"
             for message in messages(frames):
-                assert message.offset == offset and message.value.startswith(b"%d:" % offset)
-                offset += 1
-            assert offset == following
+                assert _only_erasable(offset, message.offset)
+                assert message.value.startswith(b"%d:" % message.offset)
+                offset = message.offset + 1
+            assert _only_erasable(offset, following)
+            offset = following
+
+
+def _only_erasable(first: int, following: int) -> bool:
+    return first == following or (first + 1 == following and first % ERASABLE == 0)
 
 
 def search(work: Workload, part: int) -> None:
@@ -210,7 +231,7 @@ def search(work: Workload, part: int) -> None:
         return
     with work.may_fail("search", log):
         offset = log.start_offset + (log.next_offset - 1 - log.start_offset) * part // 100
-        assert log.reader.offset_at_or_after(1000 * offset) == offset
+        assert _only_erasable(offset, log.reader.offset_at_or_after(1000 * offset))
 
 
 OPERATIONS: dict[str, Callable[[Workload, int], None]] = {
@@ -220,6 +241,7 @@ OPERATIONS: dict[str, Callable[[Workload, int], None]] = {
     "sync": sync,
     "retain": retain,
     "truncate": truncate,
+    "erase": erase,
     "epoch": begin_epoch,
     "read": read,
     "search": search,
@@ -262,6 +284,11 @@ EVERYTHING: list[Step] = [
     ("receive", 12),
     ("receive", 12),
     ("sync", 0),
+    ("append", 1),
+    ("erase", 1),
+    ("append", 2),
+    ("erase", 16),
+    ("read", 1000),
 ]
 
 
@@ -275,6 +302,7 @@ def random_script(seed: int | str, length: int, without: tuple[str, ...] = ()) -
         ("retain", 6, 1),
         ("open", 5, 1),
         ("truncate", 3, 20),
+        ("erase", 3, 30),
         ("epoch", 3, 1),
         ("read", 3, 20_000),
         ("search", 2, 100),

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from liftbridge.broker.api.admin import ClusterAdmin
 from liftbridge.broker.api.cluster_status import describe_cluster
+from liftbridge.broker.api.erasing import Erasing
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import ServerHealth
@@ -38,11 +39,14 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         groups: GroupAdmin,
         readers: StreamReaders,
         restoring: Restoring,
+        *,
+        erasing: Erasing,
     ) -> None:
         self._data = parts.data
         self._controller = parts[Metadata].controller
         self._admin = ClusterAdmin(parts[Metadata], parts[Partitions])
         self._quotas = parts[Quotas].publishing
+        self._erasing = erasing
         self._health = health
         self._groups = groups
         self._readers = readers
@@ -165,6 +169,11 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.EditStreamRequest, request: Request
     ) -> cluster_pb2.EditStreamResponse:
         return await self._streams.edit(input_message)
+
+    async def DeleteMessages(
+        self, input_message: cluster_pb2.DeleteMessagesRequest, request: Request
+    ) -> cluster_pb2.DeleteMessagesResponse:
+        return await self._erasing.erase(input_message, request.context)
 
     async def PurgeStream(
         self, input_message: cluster_pb2.PurgeStreamRequest, request: Request

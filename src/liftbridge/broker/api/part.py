@@ -13,6 +13,7 @@ import trio
 
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
+from liftbridge.broker.api.erasing import ERASURE_STATE, PLAN_ERASURE, Erasing
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLags
 from liftbridge.broker.api.group_starts import GroupStarts
@@ -60,6 +61,7 @@ class Api(Part):
         cluster, controller = self._metadata.cluster, self._metadata.controller
         self._groups = ConsumerGroups(controller, parts.config.groups)
         self._stream_admin = StreamAdmin(parts)
+        self._erasing = Erasing(parts)
         self._health = ServerHealth(parts)
         self._subscriptions = OpenSubscriptions(controller.broker, parts[Access].authorizer)
         cluster.answers |= {
@@ -67,6 +69,8 @@ class Api(Part):
             DESCRIBE: self._health.answer_describe,
             PLAN_PURGE: self._stream_admin.answer_plan,
             SUBSCRIPTIONS: self._subscriptions.answer,
+            PLAN_ERASURE: self._erasing.answer_plan,
+            ERASURE_STATE: self._erasing.answer_state,
             REPORT: self._groups.answer_report,
         }
 
@@ -135,6 +139,7 @@ class Api(Part):
             GroupAdmin(controller, cursors, listing, offsets),
             StreamReaders(controller, listing, offsets, self._subscriptions, self._health, workers.admin),
             Restoring(self._parts, listing, self._health.describe),
+            erasing=self._erasing,
         )
         if authorizer is not None:
             authorizer.changed = streams.routes.touch

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Iterable
 
 import trio
 
@@ -95,6 +96,15 @@ class Audit:
             )
             more = f" and {len(left_out) - MAX_NAMED} more clients" if len(left_out) > MAX_NAMED else ""
             logger.warning("denied: %d more in a second, not listed: %s%s", left_out.total(), named, more)
+
+
+def log_erasure(
+    client: str, stream: str, partition: int, offsets: Iterable[int], peer: str, *, certain: bool = True
+) -> None:
+    """Log who has erased which messages. This is logged always, also without authorization."""
+    who = f"client {shown(client)}" if client else "a client without a name"
+    what = f"stream {shown(stream)}, partition {partition}, offsets {' '.join(map(str, offsets))}"
+    logger.warning("%s: %s, %s, peer %s", "erased" if certain else "perhaps erased", who, what, peer)
 
 
 def _line(what: str, client: str, action: str, resource: str, peer: str) -> str:

@@ -29,7 +29,7 @@ from liftbridge.metadata.operations import (
     SetStreamReadonly,
 )
 from liftbridge.metadata.replica_operations import Balance
-from liftbridge.metadata.stream_operations import EditStream, PurgeStream
+from liftbridge.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
 from liftbridge.proto import internal_pb2
 from liftbridge.raft import NodeId
 
@@ -49,6 +49,7 @@ _REPEATABLE = (
     CheckMirror,
     StopMirror,
     PromoteMirror,
+    EraseMessages,
     RegisterBroker,
     MarkBroker,
     Balance,

@@ -23,6 +23,7 @@ from liftbridge.broker.datadir.part import Storage
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.auto_pause import AutoPause
 from liftbridge.broker.partitions.cleaner import Cleaner
+from liftbridge.broker.partitions.eraser import Eraser
 from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
 from liftbridge.broker.partitions.partition import Partition, State
@@ -56,6 +57,7 @@ class Partitions(Part):
         transfer: transfers their leaderships to other servers.
         local: what the controller asks this server about them.
         scrubber: checks stored messages.
+        eraser: removes erased messages from the files.
     """
 
     def __init__(self, parts: Parts) -> None:
@@ -66,10 +68,12 @@ class Partitions(Part):
         self._remember_boot = storage.remember_boot
         self._acks = connections.acks
         self._autopause = AutoPause()
+        cleaner_rate = Throttle(config.streams.cleaner_max_rate)
+        self.eraser = Eraser(cleaner_rate)
         self._cleaner = Cleaner(
             workers=config.streams.cleaner_workers,
             compactions=config.streams.compact_max_goroutines,
-            throttle=Throttle(config.streams.cleaner_max_rate),
+            throttle=cleaner_rate,
             clock=storage.clock.now,
         )
         self.publisher = Publisher(connections.publishes, config.clustering.namespace, parts.turn)
@@ -84,6 +88,7 @@ class Partitions(Part):
             router=self.publisher.router,
             flusher=storage.flusher,
             cleaner=self._cleaner,
+            eraser=self.eraser,
             space=storage.space,
             routes=self.publisher.routes,
             paths=self.publisher.paths,
@@ -132,6 +137,7 @@ class Partitions(Part):
         """Open the partitions."""
         self.tasks.start_soon(self.publisher.copies.run)
         await self.tasks.start(self._cleaner.run)
+        self.tasks.start_soon(self.eraser.run)
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(self._progress.run)
         self.tasks.start_soon(self._autopause.run, self.pausing.pause_idle)
@@ -155,6 +161,8 @@ class Partitions(Part):
     def problems(self) -> Iterable[ServerProblem]:
         if self._progress.reason and self._progress.replicas:
             yield ServerProblem("filling", str(self._progress))
+        if hindrance := self.eraser.hindrance:
+            yield ServerProblem("not_erased", hindrance)
 
     def add_metrics(self, found: Families) -> None:
         partitions = list(self.streams)

@@ -393,6 +393,10 @@ class Partition:
         await self._refuse_messages()
         self._services.repairer.discard(self)
         await self.data.discard_log(idle)
+        if self.data.outdated and not self._elected and not await self._delete_unusable(offline):
+            self._withdraw(lost=True)
+            return False
+        self.data.outdated = False
         if not await self._open() and not (await self._delete_unusable(offline) and await self._open()):
             self._withdraw(lost=offline.is_lost)
             return False
@@ -498,7 +502,9 @@ class Partition:
 
     def _set_metadata(self, stream: Stream, model: PartitionModel) -> None:
         self.stream = self.data.stream = stream
-        self.model = self.data.model = model
+        before, self.model, self.data.model = self.model, model, model
+        if model.erasures != before.erasures:
+            self.data.hide_erased()
 
     def apply_metadata(self, stream: Stream, model: PartitionModel, leads: bool) -> bool:
         """Apply a change of the metadata. `leads` says whether this replica is the leader. Returns whether

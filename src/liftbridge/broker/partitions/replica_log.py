@@ -102,6 +102,8 @@ class ReplicaLog:
         stored: what was stored here as the leader.
         log_version: identifies the content of the log for `frame_cache.py`. It is replaced when existing
             messages are removed or changed.
+        erasures_before: so many erasures were complete on all replicas when this log was empty.
+        outdated: whether the log may have erased messages that the metadata does not name (`eraser.py`).
     """
 
     # A server may have thousands of partitions, and Python shares the attribute names of at most 30
@@ -112,9 +114,11 @@ class ReplicaLog:
         "active_at",
         "counts",
         "directory",
+        "erasures_before",
         "high_watermark",
         "log_version",
         "model",
+        "outdated",
         "problems",
         "received",
         "repaired",
@@ -160,6 +164,8 @@ class ReplicaLog:
         self.received = EventTimes()
         self.stored, self.sent = Meter(), Meter()
         self.log_version = object()
+        self.erasures_before = 0
+        self.outdated = False
         self.waiters = waiters
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
@@ -246,6 +252,16 @@ class ReplicaLog:
                 power_lost=power_lost,
             )
         )
+        self.hide_erased()
+
+    def hide_erased(self) -> None:
+        """Deliver none of the messages that the metadata names as erased. `eraser.py` removes their bytes."""
+        log, erasures = self._log, self.model.erasures
+        if log is not None and erasures.offsets:
+            log.hide(tuple(sorted(erasures.offsets)))
+            self.messages_changed()
+            if log.start_offset == log.next_offset:
+                self.erasures_before = erasures.forgotten
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Go on with changed settings of the stream."""
@@ -294,11 +310,11 @@ class ReplicaLog:
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
 
     def skip_purged(self) -> None:
-        """Give new messages offsets behind those that were purged. The log may end before, if it has lost
-        messages. Raises OSError, LogError."""
-        log = self.log
-        if log.next_offset < self.model.purged:
-            log.writer.append_gap(self.model.purged)
+        """Give new messages offsets behind those that were purged or erased. The log may end before, if it
+        has lost messages. Raises OSError, LogError."""
+        log, end = self.log, max(self.model.purged, self.model.erasures.end)
+        if log.next_offset < end:
+            log.writer.append_gap(end)
             self.request_sync(log)
 
     def begin_epoch(self) -> None:

@@ -48,6 +48,7 @@ from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.auto_pause import AutoPause
 from liftbridge.broker.partitions.cleaner import Cleaner
 from liftbridge.broker.partitions.direct_paths import DirectPaths
+from liftbridge.broker.partitions.eraser import Eraser
 from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.partition import LOST, Partition, State
 from liftbridge.broker.partitions.replica_log import Services
@@ -150,6 +151,7 @@ class Streams:
         router: AckRouter | None = None,
         flusher: Flusher,
         cleaner: Cleaner,
+        eraser: Eraser,
         space: DiskSpace,
         routes: RouteTable,
         paths: DirectPaths,
@@ -170,6 +172,7 @@ class Streams:
         self._ingest = ingest
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
+        self._eraser = eraser
         self._space = space
         self._autopause = autopause
         self._repairer = repairer
@@ -469,6 +472,7 @@ class Streams:
                     self._apply_settings(partition, settings)
                 if model.purged != purged:
                     self._cleaner.hasten(partition)
+                self._eraser.add(partition)
                 if affected and goes_on and partition.state is State.PAUSED:
                     pausing.append(partition)
                 self._adjust_paused(local, partition)
@@ -477,11 +481,12 @@ class Streams:
             self._nursery.start_soon(self._pause, local, pausing)
 
     def _adjust_paused(self, local: _LocalStream, partition: Partition) -> None:
-        """Open the log of a paused partition to replicate, or close it if a server cannot do that."""
+        """Open the log of a paused partition to replicate or to erase, or close it if a server cannot."""
         stream, model = partition.stream, partition.model
         if self._nursery is None or self._starter is None or not model.paused:
             return
-        wanted = len(model.replicas) > 1 and replicates_paused(self._state.brokers.values())
+        needed = len(model.replicas) > 1 or bool(model.erasures.offsets)
+        wanted = needed and replicates_paused(self._state.brokers.values())
         if partition.replicates_only and not partition.closing:
             if not wanted:
                 self._nursery.start_soon(self._release, local, [partition])
@@ -638,6 +643,7 @@ class Streams:
             await removed.wait()
         await partition.open()
         self.mark_route(partition)
+        self._eraser.add(partition)
         if not partition.closing and not partition.replicates_only:
             self._cleaner.add(partition)
             self._autopause.add(partition)
@@ -658,6 +664,7 @@ class Streams:
         """Wait until no thread works on the log of a partition."""
         await self._cleaner.wait_idle(partition)
         await self._repairer.wait_idle(partition)
+        await self._eraser.wait_idle(partition)
 
     async def _read_keys(self) -> None:
         """Read the file with older master keys again."""

@@ -146,7 +146,9 @@ async def _start(partition: Partition, request: api_pb2.SubscribeRequest) -> int
     elif position == api_pb2.EARLIEST:
         start = partition.data.oldest_offset
     elif position == api_pb2.LATEST:
-        start = newest
+        start, erased = newest, set(partition.model.erasures.offsets)
+        while start in erased:
+            start -= 1
     elif position == api_pb2.TIMESTAMP:
         start = await _search(partition, partition.data.log.reader.offset_at_or_after, request.startTimestamp)
     else:

@@ -1,0 +1,257 @@
+"""Erases messages for operators: `DeleteMessages`.
+
+An operator can ask any broker. That broker asks the leader whether the offsets are committed. Then one
+operation names them, and every replica erases them, also one that was down (`partitions/eraser.py`). Finally
+the broker asks each replica how far it is, and reports that.
+
+Invariants:
+- Only committed offsets are erased: no later message can get them.
+- A replica is reported as done only on its own word.
+- A repeated request erases nothing more.
+
+Tests: tests/server/test_server_erasures.py, tests/clustering/test_erasures.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import trio
+
+from liftbridge.broker.api.stream_admin import AGAIN_SECONDS, LEADERS_SECONDS
+from liftbridge.broker.authz.access import Access
+from liftbridge.broker.authz.audit import log_erasure
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.parts import Parts
+from liftbridge.log import CorruptBatchError, Log, LogError
+from liftbridge.metadata.erasures import KEPT, check_offsets
+from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
+from liftbridge.metadata.features import check_level
+from liftbridge.metadata.model import Partition as PartitionModel
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.metadata.stream_operations import EraseMessages
+from liftbridge.metadata.validation import check_purge_stream
+from liftbridge.proto import cluster_pb2, internal_pb2
+from liftbridge.rpc import CallContext
+
+PLAN_ERASURE = "streams.plan_erasure"
+ERASURE_STATE = "streams.erasure_state"
+# How long a call waits for the replicas to erase. A client that wants to wait longer repeats it.
+WORK_SECONDS = 2.0
+# How much longer the answer of a replica may take.
+ANSWER_SECONDS = 2.0
+
+
+class Erasing:
+    """Erases messages, and answers other brokers that do."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._controller = parts[Metadata].controller
+        self._ask_broker = parts[Metadata].cluster.ask_broker
+        self._streams = parts[Partitions].streams
+        self._pausing = parts[Partitions].pausing
+        self._eraser = parts[Partitions].eraser
+        self._authorizer = parts[Access].authorizer
+
+    async def erase(
+        self, request: cluster_pb2.DeleteMessagesRequest, context: CallContext
+    ) -> cluster_pb2.DeleteMessagesResponse:
+        """Erase messages, and return how far the replicas are. Raises MetadataError."""
+        check_purge_stream(request.stream)
+        check_offsets(request.offsets)
+        client = "" if self._authorizer is None else self._authorizer.client_of(context)
+        await self._controller.refresh()
+        stream, model = self._chosen(request)
+        offsets = sorted(set(request.offsets))
+        empty = set(offsets).intersection(model.erasures.offsets)
+        if new := [each for each in offsets if each not in empty]:
+            plan = await self._plan(request, new)
+            empty.update(plan.empty)
+            operation = await self._operation(stream, model, new, plan.leader_epoch)
+            try:
+                await self._controller.propose(operation)
+            except MetadataError as error:
+                if error.code is MetadataCode.INTERNAL:  # it may be committed all the same
+                    log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
+                raise
+            except trio.Cancelled:
+                log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
+                raise
+            log_erasure(client, stream.name, model.id, new, context.peer)
+            stream, model = self._chosen(request)
+        response = cluster_pb2.DeleteMessagesResponse(
+            stream_id=str(stream.stream_id), partition=model.id, empty=sorted(empty)
+        )
+        wait = max(0.0, min(WORK_SECONDS, (context.deadline - trio.current_time()) / 2))
+        for broker, answer in (await self._states(stream, model, offsets, wait)).items():
+            if answer.erased:
+                response.erased_on.append(broker)
+            else:
+                reason = answer.hindrance or "it is still writing the segment again"
+                response.pending.add(broker=broker, reason=reason, working=not answer.hindrance)
+        return response
+
+    def _chosen(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[Stream, PartitionModel]:
+        """Return the partition of a request, which names the stream's UUID from then on."""
+        stream = self._controller.state.stream(request.stream)
+        if request.stream_id not in ("", str(stream.stream_id)):
+            raise MetadataError(MetadataCode.NOT_FOUND, f"stream {stream.name!r} was deleted meanwhile")
+        request.stream_id = str(stream.stream_id)
+        if not request.HasField("partition") and len(stream.partitions) > 1:
+            raise invalid(
+                f"stream {stream.name!r} has {len(stream.partitions)} partitions, and each has its own "
+                "offsets; name the partition"
+            )
+        return stream, self._controller.state.partition(stream.name, request.partition)
+
+    async def _plan(
+        self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int]
+    ) -> internal_pb2.ErasurePlan:
+        """Ask the leader for ascending offsets. Raises MetadataError unless all of them are committed."""
+        stream, model = self._chosen(request)
+        state, where = self._controller.state, f"partition {model.id} of stream {stream.name!r}"
+        # If a server of the cluster is too old, this tells so before anybody is asked.
+        operation = EraseMessages(stream.name, stream.stream_id, model.id, (), 0)
+        check_level(operation, state.feature_level, state.brokers.values())
+        plan = internal_pb2.ErasurePlan()
+        with trio.move_on_after(LEADERS_SECONDS):
+            while not (plan := await self._ask_leader(stream, model, offsets)).leads:
+                await trio.sleep(AGAIN_SECONDS)
+                stream, model = self._chosen(request)
+        if not plan.leads:
+            who = f"its leader {model.leader} does not answer" if model.leader else "nobody leads it"
+            raise MetadataError(
+                MetadataCode.FAILED_PRECONDITION,
+                f"nothing was erased: {where} cannot be asked, because {who}; `liftbridge cluster status` "
+                "tells more",
+            )
+        if offsets[-1] > plan.high_watermark:
+            last = (
+                f"the last one has offset {plan.high_watermark}"
+                if plan.high_watermark >= 0
+                else "it has none"
+            )
+            text = f"nothing was erased: {where} has no committed message at offset {offsets[-1]}; {last}"
+            raise MetadataError(MetadataCode.NOT_FOUND, text)
+        return plan
+
+    async def _ask_leader(
+        self, stream: Stream, model: PartitionModel, offsets: Sequence[int]
+    ) -> internal_pb2.ErasurePlan:
+        if model.paused and len(model.replicas) == 1 and not model.erasures.offsets:  # its log is closed
+            try:
+                await self._pausing.resumed(stream.name, model.id)
+            except NoRoomError as error:
+                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+            model = self._controller.state.partition(stream.name, model.id)
+        question = self._question(stream, model, offsets, 0)
+        own = model.leader == self._controller.broker
+        try:
+            raw = await (
+                self.answer_plan(question) if own else self._ask_broker(model.leader, PLAN_ERASURE, question)
+            )
+        except NoAnswerError:
+            raw = b""
+        return internal_pb2.ErasurePlan.FromString(raw)
+
+    async def _operation(
+        self, stream: Stream, model: PartitionModel, offsets: Sequence[int], leader_epoch: int
+    ) -> EraseMessages:
+        """Return the operation, with what the metadata may forget if it remembers enough."""
+        states = {}
+        if model.erasures.offsets and len(model.erasures.offsets) + len(offsets) > KEPT:
+            states = await self._states(stream, model, (), 0)
+        confirmed = min((each.confirmed for each in states.values()), default=0)
+        return EraseMessages(
+            stream.name, stream.stream_id, model.id, tuple(offsets), leader_epoch, confirmed, tuple(states)
+        )
+
+    async def _states(
+        self, stream: Stream, model: PartitionModel, offsets: Sequence[int], wait: float
+    ) -> dict[str, internal_pb2.ErasureAnswer]:
+        """Ask all replicas how far they are. Each waits up to `wait` seconds for the end of its work."""
+        question = self._question(stream, model, offsets, wait)
+        found = dict.fromkeys(model.replicas, internal_pb2.ErasureAnswer(hindrance="it does not answer"))
+
+        async def ask(broker: str) -> None:
+            own = broker == self._controller.broker
+            try:
+                raw = await (
+                    self.answer_state(question) if own else self._ask_broker(broker, ERASURE_STATE, question)
+                )
+            except NoAnswerError:
+                return
+            found[broker] = internal_pb2.ErasureAnswer.FromString(raw)
+
+        with trio.move_on_after(wait + ANSWER_SECONDS):
+            async with trio.open_nursery() as nursery:
+                for broker in model.replicas:
+                    nursery.start_soon(ask, broker)
+        return found
+
+    def _question(self, stream: Stream, model: PartitionModel, offsets: Sequence[int], wait: float) -> bytes:
+        return internal_pb2.ErasureQuestion(
+            stream_id=stream.stream_id.bytes,
+            partition=model.id,
+            offsets=offsets,
+            applied=self._controller.state.applied_index,
+            wait=wait,
+        ).SerializeToString()
+
+    # -- answers to other brokers. They raise OperationError for an invalid request. ---------------------
+
+    async def _asked(self, payload: bytes) -> internal_pb2.ErasureQuestion:
+        """Decode a question, and wait until this server knows as much as the one that asks."""
+        question = decode_message(internal_pb2.ErasureQuestion, payload, "a question about an erasure")
+        await self._controller.consensus.wait_applied(question.applied)
+        return question
+
+    def _replica(self, question: internal_pb2.ErasureQuestion) -> Partition | None:
+        return self._streams.replica((decode_stream_id(question.stream_id), question.partition))
+
+    async def answer_plan(self, payload: bytes) -> bytes:
+        """Tell how far a partition is committed, and which offsets are empty, if this server leads it."""
+        question = await self._asked(payload)
+        partition = self._replica(question)
+        if partition is None or partition.leading is None or not partition.established:
+            return b""
+        plan = internal_pb2.ErasurePlan(
+            leads=True,
+            leader_epoch=partition.model.leader_epoch,
+            high_watermark=partition.data.high_watermark,
+        )
+        try:
+            plan.empty.extend(await trio.to_thread.run_sync(_empty, partition.data.log, question.offsets))
+        except (OSError, LogError):
+            return b""  # the log is being closed or has failed; the next leader is asked
+        return plan.SerializeToString()
+
+    async def answer_state(self, payload: bytes) -> bytes:
+        """Tell how far the replica here is with erasing."""
+        question, answer = await self._asked(payload), internal_pb2.ErasureAnswer()
+        with trio.move_on_after(min(question.wait, WORK_SECONDS)):
+            while True:
+                if (partition := self._replica(question)) is not None:
+                    answer.erased, answer.hindrance = self._eraser.state(partition, question.offsets)
+                    answer.confirmed = self._eraser.confirmed(partition)
+                    if answer.erased:
+                        break
+                await self._eraser.wait_changed()
+        return answer.SerializeToString()
+
+
+def _empty(log: Log, offsets: Sequence[int]) -> list[int]:
+    """Return the offsets at which a log has no message. A damaged one may have one. Blocks."""
+
+    def has(offset: int) -> bool:
+        try:
+            return log.reader.has(offset)
+        except CorruptBatchError:
+            return True
+
+    return [each for each in offsets if not has(each)]

@@ -1,0 +1,233 @@
+"""Removes erased messages from the files of the replicas on this server.
+
+The metadata names the erased offsets (`metadata/erasures.py`), and each log hides them at once. The eraser
+then makes sure that no file has them. It keeps nothing over a restart that it would have to trust: it looks
+for all named offsets again when a log was opened, truncated or repaired. So it does not matter where a crash
+came, or from which replica a log got its messages.
+
+A log that has completed fewer erasures than the metadata has forgotten is an old copy, such as a directory
+from a snapshot of the disk. It is deleted, and the leader's log is copied. If no other replica is in sync,
+there is nothing better: the log is used, and an error is logged.
+
+Invariants:
+- An erasure is confirmed when it and all earlier ones are complete here, and their offsets are committed
+  here. No truncation and no other replica can bring these messages back once all replicas have confirmed.
+- At most one thread works on a log, and none starts on a log that is closing or offline.
+- Partitions without erasures cost nothing.
+
+Tests: tests/clustering/test_erasures.py, tests/server/test_server_erasures.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
+
+import trio
+
+from liftbridge.broker.partition_health import Cause, Problem
+from liftbridge.broker.partitions.offline import Offline
+from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.time_slices import in_slices
+from liftbridge.log import CleaningStoppedError, Log, LogClosedError, LogError, Throttle
+from liftbridge.log.erasure import note_completed, read_completed
+from liftbridge.metadata.model import Erasures
+
+# How often the eraser looks for logs that were opened again, repaired, or have reached an erased offset.
+LOOK_SECONDS = 0.25
+# The pauses after a failure. Each attempt interrupts the compaction of its log.
+FIRST_PAUSE = 1.0
+LONGEST_PAUSE = 60.0
+LOGS_AT_ONCE = 2
+OLD_COPY = "its log is an old copy, and may have messages that were erased since"
+
+logger = logging.getLogger("liftbridge.cleaner")
+
+
+@dataclass(eq=False)
+class _Progress:
+    """How far an open log is, since it was last truncated or repaired.
+
+    Attributes:
+        gone: the remembered offsets whose messages are in no file.
+        confirmed: the number of complete erasures, as the log's directory has it. None until it was read.
+        hindrance: why the last attempt has failed. Empty if it has not.
+        attempted: the erasures of the last attempt.
+        not_before: when a failed attempt may be repeated, by Trio's clock.
+    """
+
+    log: Log
+    replacements: int
+    gone: set[int] = field(default_factory=set)
+    confirmed: int | None = None
+    hindrance: str = ""
+    attempted: Erasures | None = None
+    not_before: float = -math.inf
+    pause: float = FIRST_PAUSE
+
+
+class Eraser:
+    """Erases while `run` runs. `throttle` limits the bytes per second. Stopping it ends the work."""
+
+    def __init__(self, throttle: Throttle) -> None:
+        self._throttle = throttle
+        self._partitions: dict[Partition, _Progress | None] = {}
+        self._busy: dict[Partition, trio.Event] = {}  # set at the end of an attempt
+        self._threads = trio.CapacityLimiter(LOGS_AT_ONCE)
+        self._wake = trio.Event()
+        self._attempt_ended = trio.Event()
+
+    def add(self, partition: Partition) -> None:
+        """Erase what the metadata names for a partition, now and until it is closed."""
+        if partition.model.erasures.offsets:
+            self._partitions.setdefault(partition, None)
+            self._wake.set()
+
+    async def wait_idle(self, partition: Partition) -> None:
+        """Wait until no thread uses the log of a partition."""
+        if (busy := self._busy.get(partition)) is not None:
+            await busy.wait()
+
+    # -- reports -----------------------------------------------------------------------------------------
+
+    @property
+    def hindrance(self) -> str:
+        """Why a replica here cannot erase its messages. Empty if all can."""
+        for partition, progress in self._partitions.items():
+            if progress is not None and progress.hindrance:
+                return f"{partition} still has erased messages in its files: {progress.hindrance}"
+        return ""
+
+    def confirmed(self, partition: Partition) -> int:
+        """Return how many erasures of a partition are complete here."""
+        progress = self._progress(partition)
+        return 0 if progress is None else min(progress.confirmed or 0, _complete(partition, progress))
+
+    def state(self, partition: Partition, offsets: Collection[int]) -> tuple[bool, str]:
+        """Return whether no file has these erased offsets, and what hinders the work, if anything."""
+        progress, erasures = self._progress(partition), partition.model.erasures
+        if progress is None:
+            return False, partition.reason
+        if progress.confirmed is None or progress.confirmed < erasures.forgotten:
+            return False, progress.hindrance
+        left = set(offsets).intersection(erasures.offsets) - progress.gone
+        if left and min(left) >= progress.log.next_offset:
+            return False, "it has not copied the leader's log up to there"
+        return not left, progress.hindrance if left and progress.attempted == erasures else ""
+
+    async def wait_changed(self) -> None:
+        """Wait until `state` may have another result."""
+        with trio.move_on_after(LOOK_SECONDS):
+            await self._attempt_ended.wait()
+
+    # -- work --------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Erase until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._wake = trio.Event()
+                async for partition in in_slices(self._partitions):
+                    if partition in self._busy:
+                        continue
+                    progress = self._progress(partition)
+                    if partition.closing:
+                        del self._partitions[partition]
+                    elif progress is not None and _is_due(partition, progress):
+                        self._busy[partition] = trio.Event()
+                        nursery.start_soon(self._attempt, partition, progress)
+                with trio.move_on_after(LOOK_SECONDS if self._partitions else math.inf):
+                    await self._wake.wait()
+
+    def _progress(self, partition: Partition) -> _Progress | None:
+        """Return the progress of a partition. None if it has no erasures, or no usable log."""
+        data = partition.data
+        ended = partition.closing or partition.state in (State.DELETED, State.MOVED)
+        if partition not in self._partitions or ended or not data.is_open or isinstance(data.role, Offline):
+            return None
+        log, progress = data.log, self._partitions[partition]
+        if progress is None or progress.log is not log or progress.replacements != log.replacements:
+            progress = self._partitions[partition] = _Progress(log, log.replacements)
+        return progress
+
+    async def _attempt(self, partition: Partition, progress: _Progress) -> None:
+        erasures, hindrance = partition.model.erasures, ""
+        try:
+            async with self._threads:
+                if self._progress(partition) is progress:
+                    hindrance = await self._erase(partition, progress)
+        except (LogClosedError, CleaningStoppedError):
+            hindrance = "the server stops, or closes the partition"
+        except (OSError, LogError) as error:
+            hindrance = str(error)
+            if progress.log.failed is not None:
+                partition.data.fail(f"the log failed: {error}")
+            elif hindrance != progress.hindrance:
+                logger.error("%s: erasing messages failed and will be repeated: %s", partition, error)  # noqa: TRY400
+        except Exception as error:  # a defect must affect one partition only
+            hindrance = f"{type(error).__name__}: {error}"
+            logger.exception("%s: erasing messages has failed", partition)
+        finally:
+            self._busy.pop(partition).set()
+        progress.hindrance, progress.attempted = hindrance, erasures
+        progress.not_before = trio.current_time() + progress.pause if hindrance else -math.inf
+        progress.pause = min(2 * progress.pause, LONGEST_PAUSE) if hindrance else FIRST_PAUSE
+        self._attempt_ended.set()
+        self._attempt_ended = trio.Event()
+        self._wake.set()
+
+    async def _erase(self, partition: Partition, progress: _Progress) -> str:
+        """Erase what is left, and confirm it. Returns why something remains. Raises OSError, LogError."""
+        log, hindrance = progress.log, ""
+        if progress.confirmed is None:
+            progress.confirmed = await trio.to_thread.run_sync(read_completed, log.directory)
+        erasures = partition.model.erasures
+        if max(progress.confirmed, partition.data.erasures_before) < erasures.forgotten:
+            if partition.successors:
+                partition.data.outdated = True
+                partition.take_offline(Problem(Cause.LOG_DAMAGED, OLD_COPY, reads=False))
+            if partition.leading is None:
+                return OLD_COPY
+            logger.error("%s: %s; no other replica is in sync, so erase them again", partition, OLD_COPY)
+        progress.gone.intersection_update(erasures.offsets)
+        if left := [each for each in erasures.offsets if each not in progress.gone]:
+            done = await trio.to_thread.run_sync(partial(log.maintenance.erase, left, self._throttle))
+            progress.gone.update(done.gone)
+            if done.removed:
+                logger.info("%s: %d erased messages are removed from its files", partition, len(done.removed))
+            if done.damaged and not partition.closing:
+                partition.report_damage(done.damaged[0], "cleaner")
+                hindrance = (
+                    f"the segment with offset {done.damaged[0]} is damaged; if no replica can repair it, "
+                    "accept the loss with `liftbridge log repair`"
+                )
+        complete = _complete(partition, progress)
+        if complete > progress.confirmed and partition.model.erasures.forgotten == erasures.forgotten:
+            await trio.to_thread.run_sync(note_completed, log.directory, complete)
+            progress.confirmed = complete
+        return hindrance
+
+
+def _complete(partition: Partition, progress: _Progress) -> int:
+    """Return how many erasures are complete, given that the forgotten ones are."""
+    erasures, committed = partition.model.erasures, partition.data.high_watermark
+    complete = takewhile(lambda each: each in progress.gone and each <= committed, erasures.offsets)
+    return erasures.forgotten + sum(1 for _ in complete)
+
+
+def _is_due(partition: Partition, progress: _Progress) -> bool:
+    """Whether an attempt may get further now."""
+    erasures = partition.model.erasures
+    if progress.attempted is not erasures:
+        return True
+    if progress.hindrance:
+        return progress.not_before <= trio.current_time()
+    if progress.confirmed == erasures.count and len(progress.gone) == len(erasures.offsets):
+        return False
+    end = progress.log.next_offset
+    reached = any(each < end and each not in progress.gone for each in erasures.offsets)
+    return reached or _complete(partition, progress) > (progress.confirmed or 0)

@@ -1,0 +1,71 @@
+"""`liftbridge stream delete-message`.
+
+The status is 0 only if the messages are in no file of any replica, so that a script can rely on it.
+
+Tests: tests/server/test_server_erasures.py.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from dataclasses import asdict
+
+from liftbridge.cli.deferred import lc
+from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.output import Output, plain
+from liftbridge.cli.session import add_connection, confirm, run
+from liftbridge.cli.values import whole
+from liftbridge.quantities import INT64_MAX
+
+_MAX_NAMED = 10
+
+
+def add_delete_message(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `delete-message` that follow the name of the stream."""
+    parser.epilog = (
+        "The offsets stay empty. Backups, mirrors and what subscribers have read keep the messages. If a "
+        f"replica has not erased them yet, the status is {Exit.NOT_WELL.value}; repeat the command to check."
+    )
+    parser.add_argument(
+        "offset", nargs="+", type=whole(0, INT64_MAX - 1), help="offset of a message; up to 1000"
+    )
+    parser.add_argument(
+        "--partition", "-p", type=whole(0), metavar="N", help="its partition; needed if there are several"
+    )
+    parser.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    parser.set_defaults(run=_ask_and_erase)
+    add_connection(parser)
+
+
+def _ask_and_erase(options: argparse.Namespace) -> int:
+    where = f"stream {plain(options.name)}"
+    if options.partition is not None:
+        where = f"partition {options.partition} of {where}"
+    refusal = confirm(options, f"Erase {_named(sorted(set(options.offset)))} of {where} for good?", "erased")
+    return run(options, _erase, short=True) if refusal is None else refusal
+
+
+async def _erase(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    done = await client.cluster.delete_message(options.name, options.offset, partition=options.partition)
+    if output.as_json:
+        output.document({"stream": options.name, **asdict(done), "complete": done.complete})
+    else:
+        if done.erased_on:
+            where = f"partition {done.partition} of stream {plain(options.name)}"
+            output.line(f"{where}: {_named(done.offsets)} erased on {plain(', '.join(done.erased_on))}")
+        if done.empty:
+            output.line(f"{_named(done.empty)} had no message any more")
+    if not done.complete:
+        left = "; ".join(f"{each.broker} ({each.reason})" for each in done.pending)
+        raise CommandError(
+            f"nobody can read {_named(done.offsets)} any more, but these servers have still to erase their "
+            f"files: {left}. They do so by themselves; repeat the command to check",
+            Exit.NOT_WELL,
+        )
+
+
+def _named(offsets: Sequence[int]) -> str:
+    if len(offsets) > _MAX_NAMED:
+        return f"{len(offsets)} offsets"
+    return f"offset{'s' if len(offsets) > 1 else ''} {', '.join(map(str, offsets))}"

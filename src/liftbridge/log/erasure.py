@@ -1,0 +1,106 @@
+"""Erasure: removes single records from the files of a log. Their offsets stay empty.
+
+Each segment that has such a record is written again without it, as in compaction, and replaces the old file
+(`segment_swap.py`). The active segment is sealed first. An encrypted segment gets a new data key.
+
+The file `erased` in the log's directory has the number of erasures that are complete here. It has the form of
+`start_note.py`, with the magic "LBERASED". If it is lost, none count as complete.
+
+Invariants:
+
+- An offset counts as erased only if no file has its record, also after a power failure.
+- A damaged segment is not changed, because the lost offsets would look like removed ones afterwards.
+- After a crash, each segment has all of the records to erase, or none of them.
+
+Tests: tests/log/test_log_erasure.py.
+"""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from pathlib import Path
+
+from liftbridge._log import CorruptBatchError
+from liftbridge.log.compaction import Compaction
+from liftbridge.log.reader import LogReader
+from liftbridge.log.start_note import read_number, write_number
+from liftbridge.log.state import LogState, Segments
+
+_NOTE_NAME = "erased"
+_MAGIC = b"LBERASED"
+
+
+@dataclass
+class Erased:
+    """What an erasure did. An offset that the log has not reached is in none of the lists.
+
+    Attributes:
+        gone: the offsets whose records are in no file.
+        removed: those of them whose records this erasure has removed.
+        damaged: the offsets whose segments have to be repaired first.
+    """
+
+    gone: list[int] = field(default_factory=list)
+    removed: list[int] = field(default_factory=list)
+    damaged: list[int] = field(default_factory=list)
+
+
+def erase_records(
+    log: LogState, reader: LogReader, offsets: Sequence[int], compaction: Callable[[int], Compaction]
+) -> Erased:
+    """Erase records. Meanwhile nobody else replaces or removes segments. Blocks.
+
+    `compaction` seals the segment with an offset, and returns a run that may write it. Raises its errors.
+    """
+    done = Erased()
+    present: list[int] = []
+    end = log.segments.active.next_offset
+    for offset in sorted(each for each in set(offsets) if each < end):
+        try:
+            (present if reader.has(offset) else done.gone).append(offset)
+        except CorruptBatchError:  # noqa: PERF203 (the other offsets go on)
+            done.damaged.append(offset)
+    if not present:
+        return done
+    run = compaction(present[-1])
+    for sealed, group in groupby(present, log.segments.holder):
+        assert sealed is not None, "the segment of the highest offset was sealed"
+        inside = list(group)
+        try:
+            intact = not sealed.open().holes
+            if intact:
+                run.erase(sealed, inside, time.time_ns())
+        except CorruptBatchError:
+            intact = False
+        (done.removed if intact else done.damaged).extend(inside)
+    done.gone += done.removed
+    return done
+
+
+def sealed_early(log: LogState, segments: Segments) -> int:
+    """Return how many of the last sealed segments would still be active without erasures.
+
+    Retention keeps them. Otherwise, erasing one message could remove all others of a stream with a low limit.
+    """
+    erased, size, count = log.erased, segments.active.end, 0
+    for sealed in reversed(segments.sealed):
+        size += sealed.size
+        has_erased = bisect_left(erased, sealed.base_offset) < bisect_left(erased, sealed.next_offset)
+        if not has_erased or size > log.options.segment_max_bytes:
+            break
+        count += 1
+    return count
+
+
+def read_completed(directory: Path) -> int:
+    """Return how many erasures are complete in the log in a directory. Raises OSError."""
+    return read_number(directory / _NOTE_NAME, _MAGIC) or 0
+
+
+def note_completed(directory: Path, count: int) -> None:
+    """Store that number durably. Raises OSError."""
+    write_number(directory / _NOTE_NAME, _MAGIC, count)

@@ -1,0 +1,129 @@
+"""Erased messages leave every replica, and none brings them back."""
+
+from __future__ import annotations
+
+import shutil
+
+import grpc
+import pytest
+import released
+from calls import create, publish, publish_many, read_all, refused
+from erasure_support import files_with, secret
+from operating import Operator
+from repair_helpers import spoil
+from servers import Servers, described, until
+
+from liftbridge.proto import api_pb2
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("three"), 3) as servers:
+        yield servers
+        assert not any("Traceback" in server.log for server in servers.all)
+
+
+def filled(three, count=5, replicas=3):
+    api, values = three.any_api(), [secret() for _ in range(count)]
+    name = create(api, replicationFactor=replicas)
+    publish_many(api, name, values[:-1], ackPolicy=api_pb2.ALL)
+    publish(api, name, values[-1], ackPolicy=api_pb2.ALL)  # a batch of its own
+    return name, values
+
+
+def roles(three, name):
+    leader = three.leader_of(name)
+    return leader, next(server for server in three.all if server is not leader)
+
+
+def in_sync(three, name, count):
+    until(lambda: len(described(three.any_api(), name).isr) == count)
+
+
+def erase(server, name, *offsets):
+    """Erase, and wait for the replicas that are at work."""
+    while True:
+        done = Operator(server).DeleteMessages(stream=name, offsets=offsets)
+        if not any(each.working for each in done.pending):
+            return done
+
+
+def read_from(three, server, name):
+    """The offsets that a server delivers as the leader."""
+    in_sync(three, name, 3)
+    until(
+        lambda: Operator(server).ElectLeaders(stream=name, leader=server.server_id)
+        and three.leader_of(name) is server
+    )
+    publish(server.api(), name, b"last", ackPolicy=api_pb2.ALL)
+    return [each.offset for each in read_all(server.api(), name) if each.value != b"last"]
+
+
+def directory_of(server, name):
+    (found,) = Operator(server).DescribeStreams(streams=[name]).streams
+    return server.data_dir / "streams" / found.stream_id / "0"
+
+
+def test_paused_replicas_erase_and_stay_paused(three):
+    name, values = filled(three)
+    three.any_api().PauseStream(api_pb2.PauseStreamRequest(name=name))
+    assert sorted(erase(roles(three, name)[1], name, 1).erased_on) == ["s0", "s1", "s2"]
+    assert not any(files_with(server, values[1]) for server in three.all)
+    assert all(files_with(server, values[2]) for server in three.all)
+    assert described(three.any_api(), name).paused
+
+
+def test_new_replicas_get_behind_an_erased_last_message(three):
+    name, values = filled(three, replicas=1)
+    leader, other = roles(three, name)
+    erase(other, name, 0, 4)
+    Operator(leader).ReassignPartitions(stream=name, replication_factor=3)
+    Operator(leader).wait_still()
+    assert read_from(three, other, name) == [1, 2, 3]
+    assert not any(files_with(server, values[each]) for server in three.all for each in (0, 4))
+
+
+def test_replica_that_was_down_erases_when_it_returns_and_repairs_itself(three):
+    (name, values), (damaged, others) = filled(three), filled(three)
+    leaders = three.leader_of(name), three.leader_of(damaged)
+    away = next(server for server in three.all if server not in leaders)
+    away.kill()
+    in_sync(three, name, 2)
+    late = secret()
+    publish(leaders[0].api(), name, late, ackPolicy=api_pb2.ALL)
+    done = erase(leaders[0], name, 1, 5)
+    assert [(each.broker, each.reason) for each in done.pending] == [(away.server_id, "it does not answer")]
+    erase(leaders[0], damaged, 1)
+    (segment,) = files_with(away, others[1])
+    spoil(segment, segment.read_bytes().index(others[1]) - 3)
+    assert files_with(away, values[1])
+    away.start()
+    until(lambda: not any(files_with(away, each) for each in (values[1], others[1])))
+    assert read_from(three, away, name) == read_from(three, away, damaged) == [0, 2, 3, 4]
+    assert not files_with(away, late) and not erase(away, name, 1, 5).pending
+
+
+def test_old_copy_is_replaced_after_the_metadata_has_forgotten_its_erasures(three, tmp_path):
+    name, values = filled(three, 2600)
+    leader, other = roles(three, name)
+    directory = directory_of(other, name)
+    shutil.copytree(directory, tmp_path / "copy")
+    for first in range(0, 2500, 500):  # more than the metadata can remember
+        assert not erase(leader, name, *range(first, first + 500)).pending
+    other.kill()
+    shutil.rmtree(directory)
+    shutil.copytree(tmp_path / "copy", directory)
+    other.start()
+    until(lambda: "its log is deleted, and copied anew" in other.log)
+    assert read_from(three, other, name) == list(range(2500, 2600))
+    assert not files_with(other, values[0]) and not erase(leader, name, 0, 2499).pending
+
+
+def test_cluster_with_a_released_server_refuses_with_the_reason(tmp_path):
+    servers = Servers(tmp_path, 2)
+    servers[0].environment = released.environment("820495f")
+    with servers:
+        name, _ = filled(servers, replicas=2)
+        with refused(grpc.StatusCode.FAILED_PRECONDITION, "broker 's0' runs a version of liftbridge"):
+            erase(servers[1], name, 1)
+        assert len(read_all(servers.leader_of(name).api(), name)) == 5

@@ -1,0 +1,50 @@
+"""Finds the bytes of messages in the files of servers, for the tests of erasures."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from harness import Server
+
+from liftbridge.log.batch_codec import BatchCodec
+from liftbridge.log.encryption_keys import Keyring, key_of
+from liftbridge.log.layout import BATCH_MAGIC, HEADER_BLOCK, parse_batch_header, parse_header_block
+
+KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef0123456789abcdef"}
+
+
+def secret() -> bytes:
+    """A value that is nowhere yet."""
+    return b"secret-" + os.urandom(12).hex().encode()
+
+
+def files_with(where: Server | Path, text: bytes) -> list[Path]:
+    """The files that have a text, as it is or in a compressed or encrypted batch."""
+    found = []
+    for parent, _, names in os.walk(where.data_dir if isinstance(where, Server) else where):
+        for path in [Path(parent, name) for name in names]:
+            with suppress(FileNotFoundError):  # a server replaces files
+                content = path.read_bytes()
+                if text in content or any(text in body for body in _opened(path, content)):
+                    found.append(path)
+    return found
+
+
+def _opened(path: Path, content: bytes) -> list[bytes]:
+    """The records of the compressed and encrypted batches in a file."""
+    if not content.startswith(b"LBSEGMNT"):
+        return []
+    block, bodies, at = content[:HEADER_BLOCK], [], HEADER_BLOCK
+    segment, wrapped = parse_header_block(block), key_of(block, path)
+    key = None if wrapped is None else Keyring.load(KEY).unwrap(wrapped, path)
+    codec = BatchCodec(segment.stream_id, segment.partition, data_key=key)
+    while content.startswith(BATCH_MAGIC, at):
+        header = parse_batch_header(content[at : at + 100])
+        if header.encrypted or header.codec != "none":
+            names = "attributes base_offset epoch count last_delta base_timestamp max_timestamp raw_length"
+            fields = {name: getattr(header, name) for name in names.split()}
+            bodies.append(codec.decode(content[at + 80 : at + header.length], **fields))
+        at += header.length
+    return bodies
