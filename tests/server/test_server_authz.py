@@ -8,6 +8,7 @@ import grpc
 import pytest
 from calls import TIMEOUT, RequestQueue, create, drain, publish, read_all, refused, subscribe, until
 from harness import METHODS, Server
+from queue_calls import Worker
 from secured import Files
 
 from liftbridge.broker.api.client_servicer import ApiServicer
@@ -209,6 +210,20 @@ def test_subscription_ends_when_its_right_is_revoked(files, server, admin):
     publish(admin, "s1", b"two")
     assert next(mine).value == b"two"
     mine.cancel()
+
+
+def test_worker_ends_when_its_right_is_revoked(files, tmp_path):
+    rights = ("p, joe, s1, Subscribe", "p, joe, s1, SetCursor", "p, joe, g, JoinConsumerGroup")
+    files.write_policy(*ADMIN, *rights)
+    config = {"cursors.stream.partitions": 1, "tls.client.authz.groups.enabled": True}
+    with Server(tmp_path / "queues", files.config() | config) as server:
+        create(files.api(server, "admin"), "s1", "s1.in")
+        joe = files.api(server, "joe")
+        with refused(grpc.StatusCode.PERMISSION_DENIED, "JoinConsumerGroup on resource 'other'"):
+            Worker(joe, "s1", group="other")
+        with Worker(joe, "s1") as worker:
+            set_policy(files, server, *ADMIN, *rights[:2])
+            assert worker.status()[0] is grpc.StatusCode.PERMISSION_DENIED
 
 
 @pytest.mark.parametrize(

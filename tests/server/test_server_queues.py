@@ -202,6 +202,8 @@ def test_delayed_jobs_hold_up_no_others(server, api):
         assert time.time() >= due
         wait_figures(api, stream, delayed=150, dead_letters=1)
     assert b"'tomorrow'" in read_all(api, f"{stream}.dead")[0].headers["Liftbridge-Dead-Reason"]
+    with Worker(api, f"{stream}.dead") as worker:
+        assert worker.jobs(1)[0].value == b"invalid"
 
 
 def test_server_says_when_the_state_is_full(server, api):

@@ -18,6 +18,9 @@ from liftbridge.metadata import comparison, elections, replicas
 from liftbridge.metadata.broker_operations import Ended
 from liftbridge.metadata.controller_decisions import Control
 from liftbridge.metadata.replica_operations import IsrChange
+from liftbridge.queues import stored
+from liftbridge.queues.core import Queue
+from liftbridge.queues.table import QueueTable
 from liftbridge.raft import quorum
 from liftbridge.raft.core import Raft
 from liftbridge.raft.entries import Log
@@ -582,3 +585,57 @@ def heartbeat_confirmed_beside_a_fence():
 def dead_brokers_keep_their_sessions():
     """The controller never declares a silent broker dead."""
     Control._silent = lambda self, record, now: False
+
+
+@cluster
+def new_leader_delivers_a_confirmed_job():
+    """A new leader of a queue begins at its oldest open job, and forgets which later ones are done."""
+    original = stored.decode
+
+    def decode(*arguments):
+        state = original(*arguments)
+        oldest = min((state.next, *state.jobs.plain, *state.jobs.tracked))
+        state.ahead |= state.jobs.plain | state.jobs.tracked.keys()
+        state.next = oldest
+        return state
+
+    replace_function(original, decode)
+
+
+@cluster
+def done_confirmed_before_the_write():
+    """The leader of a queue confirms results that are not stored yet."""
+
+    @around(Queue, "handle")
+    def handle(original, self, call, request, now):
+        original(self, call, request, now)
+        call.confirmed = request.sequence
+
+
+@cluster
+def old_leader_writes_the_queue():
+    """The state of a queue accepts the writes of an earlier leader."""
+
+    @around(QueueTable, "_write")
+    def write(original, self, request, fence):
+        fence.run, fence.number = request.fence.run, request.fence.number - 1
+        return original(self, request, fence)
+
+
+@cluster
+def new_leader_waits_for_no_worker():
+    """A new leader of a queue delivers the jobs that workers of the old one have in reserve."""
+
+    @around(Queue, "_room")
+    def room(original, self):
+        self._inherited = 0
+        return original(self)
+
+
+@cluster
+def dead_letter_stored_again():
+    """A new leader of a queue does not look for the letters that the old one has stored."""
+
+    @around(Queue, "since")
+    def since(original, self, offsets):
+        return 1 << 62

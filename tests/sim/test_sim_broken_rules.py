@@ -19,6 +19,7 @@ QUICK = (
     "copy-stored-by-the-next-leader",
     "same-leader-same-epoch",
     "shortest-log-leads",
+    "new-leader-delivers-a-confirmed-job",
 )
 
 

@@ -34,6 +34,8 @@ def test_simulated_clusters_keep_the_invariants(profile, part):
     assert total.counts["reads"] > 20 * SEEDS
     assert total.counts["copies recognised"] > SEEDS
     assert total.counts["stored directly"] > SEEDS
+    assert total.counts["jobs confirmed"] > 5 * SEEDS
+    assert total.counts["dead letters"] > SEEDS
     assert total.counts["leaders"] > LEADERS.get(profile, 1.5) * SEEDS
     assert total.events > 1000 * SEEDS
     assert total.operations > 100 * SEEDS

@@ -34,7 +34,7 @@ class Fence(_message.Message):
     def __init__(self, name: _Optional[_Union[Name, _Mapping]] = ..., stream_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., run: _Optional[int] = ..., number: _Optional[int] = ..., partitions: _Optional[int] = ...) -> None: ...
 
 class Head(_message.Message):
-    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead")
+    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead", "log_epoch")
     NEXT_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
     AHEAD_FIELD_NUMBER: _ClassVar[int]
@@ -53,6 +53,7 @@ class Head(_message.Message):
     PURGED_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
+    LOG_EPOCH_FIELD_NUMBER: _ClassVar[int]
     next: int
     plain: _containers.RepeatedScalarFieldContainer[int]
     ahead: _containers.RepeatedScalarFieldContainer[int]
@@ -71,7 +72,8 @@ class Head(_message.Message):
     purged: int
     dead_letters: int
     dead: int
-    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ...) -> None: ...
+    log_epoch: int
+    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ..., log_epoch: _Optional[int] = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("worker", "offsets")

@@ -85,6 +85,8 @@ class Queue:
         self._span = 1  # grows while reads find nothing to deliver
         self._ticked = now.steady
         self._begin = 0
+        self._released: set[int] = set()  # plain jobs that are ready because a worker has given them back
+        self._reused_from: int | None = None
 
     # -- workers -----------------------------------------------------------------------------------------
 
@@ -93,6 +95,7 @@ class Queue:
         worker = self._worker(request.worker, request.lease_ms, now)
         self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
         call = worker.call = Call(worker)
+        worker.active = False  # its first write shows that this leader is not deposed
         self._end_reserve(worker, keep={each.offset for each in request.working})
         call.lost = self._claim(worker, request.working)
         settings = self.state.settings
@@ -130,7 +133,7 @@ class Queue:
         if request.retry or request.reject:
             self._handle_failures(call, request, now)
         if request.release:
-            self._give_back(worker, {*request.release})
+            self._released |= self._give_back(worker, {*request.release}) & self._jobs.plain
         if results := len(request.done) + len(request.retry) + len(request.reject):
             self._results += results
             self._unconfirmed[call] = request.sequence
@@ -168,7 +171,7 @@ class Queue:
         for worker in list(self._workers.values()):
             if frozen > FROZEN:
                 worker.heard = min(now.steady, worker.heard + frozen)
-                worker.asked = min(now.steady, worker.asked + frozen)
+                worker.asked = max(worker.asked, min(now.steady, worker.asked + frozen))
             if worker.active and now.steady - worker.asked > worker.reserve_ms * MILLISECOND * 4 // 3:
                 if worker.call is not None and worker.reserve:
                     worker.call.lost |= worker.reserve
@@ -182,6 +185,8 @@ class Queue:
                 self._end_call(worker, reason)
                 self._remove(worker, reason, now)
         self._jobs.wake(now.wall)
+        if not self._jobs.ready:
+            self._released.clear()
 
     def _worker(self, name: str, lease_ms: int, now: Time) -> Worker:
         worker, lease_ms = self._workers.get(name), lease_ms or DEFAULT_LEASE_MS
@@ -268,12 +273,13 @@ class Queue:
         worker.started -= offsets
         return offsets
 
-    def _give_back(self, worker: Worker, offsets: set[int]) -> None:
+    def _give_back(self, worker: Worker, offsets: set[int]) -> set[int]:
         started, reserve = offsets & worker.started, offsets & worker.reserve
         worker.started -= started
         worker.reserve -= reserve
         self._jobs.make_ready(started | reserve)
         self.changed |= bool(started)
+        return started | reserve
 
     def _handle_failures(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
         for failure in request.retry:
@@ -316,6 +322,8 @@ class Queue:
         asked = {offset for offset in deliveries.keys() - worker.started if not self._is_done(offset)}
         jobs, ahead = self._jobs, self.state.ahead
         free = asked - jobs.dying.keys()
+        if self._reused_from is not None:
+            free = {offset for offset in free if offset < self._reused_from}
         for other in self._workers.values() if free else ():
             free = free - other.reserve - other.started
         won = set()
@@ -379,7 +387,9 @@ class Queue:
             stop = min(stop - len(missing), begin + room)
             chosen = jobs.ready[begin:stop]
             del jobs.ready[begin:stop]
-            return self._share(chosen, again=True)
+            again = not self._released.issuperset(chosen)
+            self._released.difference_update(chosen)
+            return self._share(chosen, again=again)
         if first != self.state.next or not room:
             return []
         chosen = self._read_on(following, offsets, dues, room, now)
@@ -460,6 +470,23 @@ class Queue:
         if self.state.next < begin:
             self._counts.removed += self._advance(begin, 0)
 
+    def check_log(self, epochs: Iterable[tuple[int, int]], next_offset: int) -> bool:
+        """Go back if the log has lost messages that were read, because new ones get their offsets. Call this
+        first, with `Log.epochs`. Returns whether it went back."""
+        state, jobs = self.state, self._jobs
+        kept = min((next_offset, *(first for epoch, first in epochs if epoch > state.log_epoch)))
+        if kept >= max(state.next, max(state.ahead, default=0) + bool(state.ahead)):
+            return False
+        lost = {offset for offset in (*jobs.plain, *jobs.tracked) if offset >= kept}
+        for worker in self._workers.values():
+            worker.started -= lost
+        for offset in lost:
+            jobs.dying.pop(offset, None)
+        self._note_removed(lost)
+        state.next, state.ahead = min(kept, state.next), {each for each in state.ahead if each < kept}
+        self._reused_from, self.changed = kept, True
+        return True
+
     def letter_of(self, offset: int) -> int:
         """Return the offset of the dead letter that is a copy of a job, or NO_LETTER."""
         job = self._jobs.tracked.get(offset)
@@ -483,6 +510,10 @@ class Queue:
     def dying(self) -> list[int]:
         """Return the jobs whose letters are to be stored, in ascending order."""
         return sorted(offset for offset, write in self._jobs.dying.items() if write <= self.written)
+
+    def since(self, offsets: Iterable[int]) -> int:
+        """Return the offset from which the letters of some dying jobs may be stored already."""
+        return min(self._jobs.tracked[offset].since for offset in offsets)
 
     def use_dead_stream(self, stream_id: bytes) -> int:
         """Name the stream of the letters. Returns how many dead jobs were deleted with an earlier one."""

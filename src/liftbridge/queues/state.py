@@ -124,10 +124,12 @@ class QueueState:
         next: the first offset that was not read.
         absent: how many offsets from `next` on had no message when the queue was created.
         ahead: offsets from `next` on that an earlier leader has delivered. They are open or finished.
+        log_epoch: no message that was read has a later leader epoch.
     """
 
     next: int = 0
     absent: int = 0
+    log_epoch: int = 0
     ahead: set[int] = field(default_factory=set)
     jobs: OpenJobs = field(default_factory=OpenJobs)
     workers: dict[str, Worker] = field(default_factory=dict)

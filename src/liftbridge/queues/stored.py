@@ -51,6 +51,7 @@ def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
     head = pb.Head(
         next=state.next,
         absent=state.absent,
+        log_epoch=state.log_epoch,
         plain=ranges_of(jobs.plain),
         ahead=ranges_of(state.ahead),
         dead_stream_id=letters.stream_id,
@@ -90,13 +91,17 @@ def _page(jobs: OpenJobs, offsets: list[int]) -> bytes:
     return page.SerializeToString()
 
 
-def decode(parts: Mapping[str, bytes], now: Time) -> QueueState:
-    """Return the state in stored parts. The leases of its workers begin `now`. Raises DecodeError."""
+def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueState:
+    """Return the state in stored parts. Raises DecodeError.
+
+    The leases of its workers begin `now`. An earlier leader may still answer them for `overlap` ns.
+    """
     head = pb.Head.FromString(parts[HEAD])
     recent = pb.RecentlyDead.FromString(parts.get(DEAD, b""))
     state = QueueState(
         next=head.next,
         absent=head.absent,
+        log_epoch=head.log_epoch,
         ahead=offsets_of(head.ahead),
         settings=Settings(*(getattr(head, each.name) for each in fields(Settings))),
         counts=Counts(*(getattr(head, each.name) for each in fields(Counts))),
@@ -110,7 +115,9 @@ def decode(parts: Mapping[str, bytes], now: Time) -> QueueState:
     )
     stored = pb.Workers.FromString(parts.get(WORKERS, b""))
     for name, lease_ms, active in zip(stored.ids, stored.lease_ms, stored.active, strict=True):
-        state.workers[name] = Worker(name, lease_ms, now.steady, now.steady, active=active, inherited=active)
+        state.workers[name] = Worker(
+            name, lease_ms, now.steady, now.steady + overlap, active=active, inherited=active
+        )
     started: set[int] = set()
     for held in head.started:
         offsets = state.workers[stored.ids[held.worker]].started = offsets_of(held.offsets)

@@ -5,7 +5,7 @@ recovers.
 time, clients work while faults happen. Then all faults end. Within a limited time each partition must have a
 leader, all its replicas in sync, and everything committed (J-21). Meanwhile `cluster_checks` checks J-01 to
 J-20 at every step. The profile `failover` has a single fault, the death of one of three brokers, and limits
-the time without acks (J-22).
+the time without acks (J-22). Workers do the messages of one partition as jobs (`cluster_workers`).
 
 Most timeouts are a fifth of the server's defaults, so a simulated second covers as much as five real ones.
 
@@ -37,6 +37,7 @@ from liftbridge.sim.cluster_machine import Decoded, MetadataMachine
 from liftbridge.sim.cluster_messages import Ack, Publish
 from liftbridge.sim.cluster_publishers import IdProducer, LaneProducer
 from liftbridge.sim.cluster_replica import Replica
+from liftbridge.sim.cluster_workers import SimulatedQueue
 from liftbridge.sim.raft_host import Host, HostHooks
 from liftbridge.sim.results import Result
 from liftbridge.sim.world import MILLISECOND, SECOND, Violation, World
@@ -300,6 +301,8 @@ def run(
         ("leaders", sum(len(story.made) for story in cluster.checks.stories.values())),
         ("unclean elections", cluster.checks.unclean),
         ("acked by a leader alone and lost", cluster.checks.lost),
+        ("jobs confirmed", len(simulation.queue.confirmed)),
+        ("dead letters", len(simulation.queue.letters)),
         ("hopeless", hopeless),
         ("ms without acks", simulation.gap // MILLISECOND),
     )
@@ -354,6 +357,7 @@ class _Run:
         for broker in self.cluster.brokers.values():
             broker.host.clock.set_rate(random.uniform(0.95, 1.05))
         self.faults = Faults(world, self.cluster, profile)
+        self.queue = SimulatedQueue(self.cluster, (uuid.UUID(int=1), 0))
 
     def _clients(self, random: Random, partitions: int, *, quiet: bool, plays: bool) -> None:
         stream_id = uuid.UUID(int=1)
@@ -429,11 +433,15 @@ class _Run:
         cluster, checks = self.cluster, self.cluster.checks
         cluster.publishing = False
         self.faults.heal()
+        self.queue.faulty = False
         self._until(self._at_rest, "come to rest with all replicas in sync and everything committed")
         for where in list(checks.partitions):  # more may be created meanwhile
             if where[0].int == 1:
                 self._publish(where)
         self._until(self._at_rest, "come to rest after a message")
+        self._until(self.queue.is_finished, "finish the jobs of its queue")
+        self._until(self._at_rest, "come to rest after the jobs")
+        self.queue.check()
         checks.agreed(list(cluster.brokers.values()))
         for where, partition in checks.partitions.items():
             checks.kept(where, [cluster.brokers[name] for name in partition.replicas])

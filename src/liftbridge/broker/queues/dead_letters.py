@@ -35,11 +35,17 @@ HEADER = "Liftbridge-Dead-"
 # The size of the letters in a request or an answer. One letter may be larger.
 MAX_BYTES = 1 << 20
 _ADDED = ("subject", "reply")  # readers add these headers to each message
+# These would delay the letter for the workers of its stream, or let a restored one expire.
+_TIMES = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 
 
 def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliveries: int) -> bytes:
     """Encode the dead letter of a job. `queue` identifies the stream, the partition and the group."""
-    headers = {name: value for name, value in job.headers.items() if name not in _ADDED}
+    headers = {
+        name: value
+        for name, value in job.headers.items()
+        if name not in _ADDED and name.lower() not in _TIMES
+    }
     about = {
         "Id": queue,
         "Reason": reason,

@@ -16,6 +16,7 @@ from contextlib import suppress
 
 import trio
 
+from liftbridge.broker.cluster.sessions import LEASE_SECONDS
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.queues.dead_letters import SUFFIX, DeadLetters
@@ -32,6 +33,7 @@ from liftbridge.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESE
 from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.queues.core import Queue
+from liftbridge.queues.delays import SECOND
 from liftbridge.queues.state import QueueState
 from liftbridge.queues.stored import HEAD, decode
 from liftbridge.queues.table import MAX_GROUPS, Answer, Request
@@ -105,15 +107,22 @@ class Queues:
         if answer.outcome == Answer.FENCED or leading.ended or partition.state is not State.LEADING:
             raise deposed(partition)
         if HEAD in answer.parts:
-            state = decode(answer.parts, now())
+            overlap = 0 if leading.followers is None else int(LEASE_SECONDS * SECOND)
+            state = decode(answer.parts, now(), overlap)
         elif create:
             state = await _new_state(partition, new_only=new_only and not answer.added)
         else:
             return None
         if self._stopping:
             raise _stopping()
-        core = Queue(state, self.max_open, partition.data.high_watermark + 1, now())
-        core.changed = HEAD not in answer.parts
+        if leading.ended or partition.state is not State.LEADING:
+            raise deposed(partition)
+        core, log = Queue(state, self.max_open, partition.data.high_watermark + 1, now()), partition.data.log
+        if HEAD not in answer.parts:
+            core.changed = True
+        elif core.check_log(log.epochs, log.next_offset):
+            text = "%s has lost messages that queue %s had read; the queue goes on at offset %d"
+            logger.warning(text, partition, shown(key[2]), state.next)
         queue = self._running[key] = RunningQueue(
             partition, leading, fence, core, self.store, self._dead_letters
         )

@@ -369,6 +369,8 @@ class RunningQueue:
                 with trio.move_on_at(self._write_at):
                     while not core.urgent:
                         await self._to_write.wait()
+            self.check()
+            core.state.log_epoch = self.partition.data.log.last_epoch
             parts = core.begin_write()
             self._fence.number = core.begun
             await self._ask_store(Request(kind=Request.WRITE, fence=self._fence, parts=parts))
@@ -422,7 +424,7 @@ class RunningQueue:
             core.use_dead_stream(stream.stream_id.bytes)
             until = 0
             if letters:
-                since = min(core.state.jobs.tracked[offset].since for offset in letters)
+                since = core.since(letters)
                 request = pb.LettersRequest(queue=self._id, since=since, letters=letters.values())
                 until = (await self._dead_letters.ask(stream, request)).next
             core.buried(list(letters), removed, until)
