@@ -613,13 +613,15 @@ def done_confirmed_before_the_write():
 
 
 @cluster
-def old_leader_writes_the_queue():
-    """The state of a queue accepts the writes of an earlier leader."""
+def old_leader_confirms_jobs():
+    """An earlier leader of a queue takes its refused writes for stored."""
 
-    @around(QueueTable, "_write")
-    def write(original, self, request, fence):
-        fence.run, fence.number = request.fence.run, request.fence.number - 1
-        return original(self, request, fence)
+    @around(QueueTable, "decide")
+    def decide(original, self, request):
+        answer, records = original(self, request)
+        if request.kind == request.WRITE:
+            answer.outcome = answer.OK
+        return answer, records
 
 
 @cluster

@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from liftbridge.sim.cluster import SimulatedCluster
 
 _STEP = 30 * MILLISECOND
-_LEASE_MS = 400
-_RESERVE = 300 * MILLISECOND
 _BAD, _FLAKY = 17, 7  # each such offset fails always, or at its first delivery
 _FAULT = 0.01  # the chance of each fault of a worker at a step
 
@@ -51,6 +49,8 @@ class SimulatedQueue:
         self.scheduler, self.network = cluster.world.scheduler, cluster.world.network
         self.host = cluster.producers[0].number
         self.max_open = self.chance.choice((60, 1000))
+        self.lease_ms = self.chance.choice((400, 400, 1600))  # shorter or longer than an election
+        self.reserve = self.lease_ms * MILLISECOND * 3 // 4
         self.faulty = True
         self.table = QueueTable()
         self.letters: list[int] = []
@@ -64,8 +64,8 @@ class SimulatedQueue:
 
     def delay(self) -> int:
         """Return the time that a message takes."""
-        late = self.faulty and self.chance.random() < 0.03
-        return int(self.chance.random() * (150 if late else 6) * MILLISECOND)
+        luck = self.chance.random() if self.faulty else 1.0
+        return int(self.chance.random() * (1200 if luck < 0.01 else 150 if luck < 0.04 else 6) * MILLISECOND)
 
     def leader(self) -> QueueLeader | None:
         """Return the queue of some broker that believes it leads, if it is loaded."""
@@ -124,6 +124,7 @@ class SimulatedWorker:
         self._queue = queue
         self._number = number
         self._runs = 0
+        self._pace = queue.chance.choice((1, 10))  # jobs that it starts in a step
         self._frozen_until = 0
         self._connection: Connection | None = None
         self._reserve: dict[int, int] = {}  # deliveries by offset
@@ -151,11 +152,11 @@ class SimulatedWorker:
             return
         fault = int(chance.random() / _FAULT) if queue.faulty else -1
         if fault == 0:
-            self._frozen_until = now + int(chance.random() * 3 * _RESERVE)
+            self._frozen_until = now + int(chance.random() * 3 * queue.reserve)
             return
         if fault == 1:
             self._restart()
-        if self._connection is not None and (fault in (1, 2) or now > self._heard + 2 * _RESERVE):
+        if self._connection is not None and (fault in (1, 2) or now > self._heard + 2 * queue.reserve):
             self._connection.up.send(self._connection.leader.receive, self._connection, None)
             self.broken(self._connection)
         self._work(now)
@@ -167,7 +168,7 @@ class SimulatedWorker:
                 return
             self._connection, self._sent, self._heard = Connection(self, leader), [], now
             request.credit = queue.chance.choice((20, 100)) if queue.faulty else 500
-            request.open.MergeFrom(pb.Open(worker=self._id, lease_ms=_LEASE_MS))
+            request.open.MergeFrom(pb.Open(worker=self._id, lease_ms=queue.lease_ms))
             self._running |= {offset: result[0] for offset, result in self._results.items()}
             request.open.working.extend(pb.Started(offset=o, delivery=d) for o, d in self._running.items())
         self._sent.append(now)
@@ -184,7 +185,7 @@ class SimulatedWorker:
             else:
                 request.retry.add(offset=offset)
         if now < self._fresh_until:
-            for offset in list(self._reserve)[: 10 if queue.faulty else 500]:
+            for offset in list(self._reserve)[: self._pace if queue.faulty else 500]:
                 queue.started(self._id, offset)
                 self._running[offset] = self._reserve.pop(offset)
                 request.start.append(offset)
@@ -211,7 +212,10 @@ class SimulatedWorker:
             self._results.pop(offset, None)  # its failure was read
         self._reserve.update(jobs)
         if received:
-            self._fresh_until, self._heard = self._sent[received - 1] + _RESERVE, self._queue.scheduler.now
+            self._fresh_until, self._heard = (
+                self._sent[received - 1] + self._queue.reserve,
+                self._queue.scheduler.now,
+            )
 
     def broken(self, connection: Connection) -> None:
         """A call has ended."""

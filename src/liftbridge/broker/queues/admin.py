@@ -94,7 +94,7 @@ class QueueAdmin:
         if partition is not None and partition.state is State.PAUSED:  # looking at it must not resume it
             asked = Request(kind=Request.READ, fence=fence_of(partition, name.group))
             parts = (await self._queues.store.ask(asked)).parts
-            state = decode(parts, now()) if HEAD in parts else None
+            state = await trio.to_thread.run_sync(decode, parts, now()) if HEAD in parts else None
             if partition.data.bounds is None:
                 text = (
                     f"{partition} is paused, and was not open since its server started; a worker resumes it"

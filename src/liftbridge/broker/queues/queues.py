@@ -13,6 +13,7 @@ import logging
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -22,6 +23,7 @@ from liftbridge.broker.parts import Parts
 from liftbridge.broker.queues.dead_letters import SUFFIX, DeadLetters
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
 from liftbridge.broker.queues.leaders import Leaders, deposed
+from liftbridge.broker.queues.loading import Loads
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.queues.store import QueueStore
 from liftbridge.exposition import Families
@@ -54,13 +56,13 @@ class Queues:
 
     def __init__(self, parts: Parts, tasks: trio.Nursery) -> None:
         self.leaders = Leaders(parts)
-        self.store = QueueStore(self.leaders)
+        self.store = QueueStore(self.leaders, tasks)
         self.max_open = parts.config.queues.max_open_jobs
         self._dead_letters = DeadLetters(self.leaders)
         self._max_metrics = parts.config.http.metrics_max_partitions
         self._tasks = tasks
         self._running: dict[Key, RunningQueue] = {}
-        self._loading: dict[Key, trio.Event] = {}
+        self._loads = Loads(tasks)
         self._names: dict[int, Sequence[pb.Name]] = {}  # by partition of the cursors, as last listed
         self._described: dict[Key, queue_pb2.QueuePartition] = {}
         self._stopping = False
@@ -81,19 +83,16 @@ class Queues:
 
     async def get(self, key: Key, *, create: bool, new_only: bool = False) -> RunningQueue | None:
         """Return a queue of a partition that this server leads. None if it does not exist."""
-        while (loading := self._loading.get(key)) is not None:
-            await loading.wait()
-        if (queue := self._running.get(key)) is not None and queue.runs:
-            return queue
-        loading = self._loading[key] = trio.Event()
-        try:
-            return await self._load(key, create=create, new_only=new_only)
-        finally:
-            del self._loading[key]
-            loading.set()
+        while (queue := self._running.get(key)) is None or not queue.runs:
+            own = await self._loads.run(key, partial(self._load, key, create=create, new_only=new_only))
+            if own and not create:
+                return self._running.get(key)
+        return queue
 
-    async def _load(self, key: Key, *, create: bool, new_only: bool) -> RunningQueue | None:
+    async def _load(self, key: Key, *, create: bool, new_only: bool) -> None:
         self.check_usable()
+        if self._stopping:
+            raise _stopping()
         if key[0] in RESERVED_NAMES:
             raise invalid(f"stream {key[0]!r} is the server's own, and has no queues")
         if len(key[0]) + len(SUFFIX) > MAX_NAME_LENGTH:
@@ -108,11 +107,11 @@ class Queues:
             raise deposed(partition)
         if HEAD in answer.parts:
             overlap = 0 if leading.followers is None else int(LEASE_SECONDS * SECOND)
-            state = decode(answer.parts, now(), overlap)
+            state = await trio.to_thread.run_sync(decode, answer.parts, now(), overlap)
         elif create:
             state = await _new_state(partition, new_only=new_only and not answer.added)
         else:
-            return None
+            return
         if self._stopping:
             raise _stopping()
         if leading.ended or partition.state is not State.LEADING:
@@ -128,7 +127,6 @@ class Queues:
         )
         self._tasks.start_soon(self._run, key, queue)
         await queue.stored()
-        return queue
 
     async def _run(self, key: Key, queue: RunningQueue) -> None:
         await queue.run()

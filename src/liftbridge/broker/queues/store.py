@@ -12,8 +12,8 @@ from __future__ import annotations
 import time
 import uuid
 import zlib
-from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 
 import trio
 
@@ -22,6 +22,7 @@ from liftbridge.broker.internal_streams.cursors import SWITCH_ON
 from liftbridge.broker.partitions.leading import Leading
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import ASK_SECONDS, Leaders, append, committed, scan
+from liftbridge.broker.queues.loading import Loads
 from liftbridge.log import BatchBuilder
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.validation import CURSORS_STREAM
@@ -35,11 +36,11 @@ STORE = "queues.store"
 class QueueStore:
     """See the module. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, leaders: Leaders) -> None:
+    def __init__(self, leaders: Leaders, tasks: trio.Nursery) -> None:
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
         self._tables: dict[int, tuple[Leading, QueueTable]] = {}
-        self._loading: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+        self._loads = Loads(tasks)
         leaders.serve(STORE, Request, self._answer)
 
     def cursors(self) -> Stream:
@@ -95,15 +96,13 @@ class QueueStore:
 
     async def _table(self, partition: Partition, leading: Leading) -> QueueTable:
         number = partition.model.id
-        if number not in self._tables or self._tables[number][0] is not leading:
-            async with self._loading[number]:
-                if number not in self._tables or self._tables[number][0] is not leading:
-                    self._tables[number] = leading, await self._load(partition, leading)
+        while number not in self._tables or self._tables[number][0] is not leading:
+            await self._loads.run(number, partial(self._load, partition, leading))
         return self._tables[number][1]
 
-    async def _load(self, partition: Partition, leading: Leading) -> QueueTable:
+    async def _load(self, partition: Partition, leading: Leading) -> None:
         table, end = QueueTable(), await committed(partition, leading)
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
         await committed(partition, leading)  # only a leader knows that its log has not changed meanwhile
-        return table
+        self._tables[partition.model.id] = leading, table
