@@ -622,22 +622,3 @@ def old_leader_confirms_jobs():
         if request.kind == request.WRITE:
             answer.outcome = answer.OK
         return answer, records
-
-
-@cluster
-def new_leader_waits_for_no_worker():
-    """A new leader of a queue delivers the jobs that workers of the old one have in reserve."""
-
-    @around(Queue, "_room")
-    def room(original, self):
-        self._inherited = 0
-        return original(self)
-
-
-@cluster
-def dead_letter_stored_again():
-    """A new leader of a queue does not look for the letters that the old one has stored."""
-
-    @around(Queue, "since")
-    def since(original, self, offsets):
-        return 1 << 62

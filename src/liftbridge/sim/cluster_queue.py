@@ -100,12 +100,14 @@ class QueueLeader:
 
     def hears(self) -> bool:
         """Whether messages from outside the cluster arrive now."""
-        reaches = self.queue.network.reaches(self.queue.host, self.broker.host.number)
+        reaches = not self.queue.is_cut or self.queue.network.reaches(
+            self.queue.host, self.broker.host.number
+        )
         return not self.runs or (reaches and not self.broker.host.stopped)
 
     def is_heard(self) -> bool:
         """Whether its messages leave the cluster now."""
-        return self.queue.network.reaches(self.broker.host.number, self.queue.host)
+        return not self.queue.is_cut or self.queue.network.reaches(self.broker.host.number, self.queue.host)
 
     def _now(self) -> Time:
         # The faults set wall clocks by a minute, which would only make the run longer.

@@ -38,6 +38,7 @@ class SimulatedQueue:
     Attributes:
         faulty: whether workers and their connections fail.
         host: where workers, state and letters are in the network.
+        is_cut: whether cuts of the network affect them. If not, a deposed leader still has workers.
         letters: the offsets of the jobs in the dead-letter stream.
         succeeded, confirmed: the jobs that a worker has done, and of which it has the confirmation.
     """
@@ -47,12 +48,13 @@ class SimulatedQueue:
         self.chance = Random(f"queue {cluster.world.seed}")
         self.later = cluster.world.scheduler.after
         self.scheduler, self.network = cluster.world.scheduler, cluster.world.network
-        self.host = cluster.producers[0].number
-        self.max_open = self.chance.choice((60, 1000))
+        self.host: int = cluster.producers[0].number
+        self.max_open: int = self.chance.choice((60, 1000))
         self.lease_ms = self.chance.choice((400, 400, 1600))  # shorter or longer than an election
         self.reserve = self.lease_ms * MILLISECOND * 3 // 4
+        self.is_cut: bool = self.chance.random() < 0.5
         self.faulty = True
-        self.table = QueueTable()
+        self.table: QueueTable = QueueTable()
         self.letters: list[int] = []
         self.succeeded: set[int] = set()
         self.confirmed: set[int] = set()
@@ -125,6 +127,8 @@ class SimulatedWorker:
         self._number = number
         self._runs = 0
         self._pace = queue.chance.choice((1, 10))  # jobs that it starts in a step
+        # It gives up a silent leader after this time. So workers are with different leaders for a while.
+        self._patience = 2 * queue.reserve if number else 200 * MILLISECOND
         self._frozen_until = 0
         self._connection: Connection | None = None
         self._reserve: dict[int, int] = {}  # deliveries by offset
@@ -156,7 +160,7 @@ class SimulatedWorker:
             return
         if fault == 1:
             self._restart()
-        if self._connection is not None and (fault in (1, 2) or now > self._heard + 2 * queue.reserve):
+        if self._connection is not None and (fault in (1, 2) or now > self._heard + self._patience):
             self._connection.up.send(self._connection.leader.receive, self._connection, None)
             self.broken(self._connection)
         self._work(now)
@@ -173,8 +177,9 @@ class SimulatedWorker:
             request.open.working.extend(pb.Started(offset=o, delivery=d) for o, d in self._running.items())
         self._sent.append(now)
         request.sequence = len(self._sent)
+        speed = 0.1 if queue.faulty and self._pace == 1 else 0.8  # the chance that a job ends in this step
         for offset in [
-            each for each in self._running if each in self._results or queue.chance.random() < 0.8
+            each for each in self._running if each in self._results or queue.chance.random() < speed
         ]:
             delivery = self._running.pop(offset)
             succeeds = bool(offset % _BAD and (offset % _FLAKY or delivery > 1))
