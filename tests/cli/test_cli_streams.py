@@ -90,6 +90,11 @@ def test_several_subjects_are_created_shown_and_edited(shared, flags):
     assert {a, b, c}.intersection(server_user["subscribe"]["allow"]) == {a, c}
 
 
+def test_mirror_drops_no_subject_silently(shared):
+    done = cli(shared, "mirror", "create", "m", "--from", "eu", "--subject", "a", "--subject", "b", status=2)
+    assert "stream edit --add-subject" in done.err
+
+
 def test_backups_and_copies_have_the_subjects(shared, tmp_path):
     name, file = fresh(), str(tmp_path / "backup")
 

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING
 
 from liftbridge.cli import stream_contents
 from liftbridge.cli.deferred import lc
+from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, counted, plain, time_as_text
 from liftbridge.cli.session import Parser, add_call, add_connection, completes, confirm, run
 from liftbridge.cli.stream_contents import Partition, count_cell, problem_of
 from liftbridge.cli.stream_settings import add_settings
-from liftbridge.cli.values import argument, check_text, duration, whole
+from liftbridge.cli.values import argument, check_text, duration, subject_list, whole
 from liftbridge.stream_settings import SETTINGS
 
 if TYPE_CHECKING:
@@ -53,7 +54,8 @@ def _add_create(create: argparse.ArgumentParser) -> None:
     )
     create.add_argument(
         "--subject",
-        type=text,
+        action="extend",
+        type=argument(subject_list),
         help="NATS subject to record after a promotion (default: its name if that is new, else the same)",
     )
     create.add_argument(
@@ -82,13 +84,20 @@ def _add_promote(promote: argparse.ArgumentParser) -> None:
     promote.set_defaults(run=_promote_command)
 
 
+def _one_subject(subjects: list[str]) -> str:
+    if len(subjects) > 1:
+        text = "--subject names one subject; add the others with `liftbridge stream edit --add-subject`"
+        raise CommandError(text, Exit.USAGE)
+    return subjects[0]
+
+
 async def _create(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     original = options.stream or options.name
     created = await client.cluster.create_mirror(
         options.name,
         options.source,
         source_stream=original,
-        subject=options.subject or "",
+        subject=_one_subject(options.subject or [""]),
         replication_factor=options.replication_factor,
         **{name: getattr(options, name, None) for name in SETTINGS},
     )
