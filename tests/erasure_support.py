@@ -1,4 +1,4 @@
-"""Finds the bytes of messages in the files of servers, for the tests of erasures."""
+"""Finds the bytes of messages in the files of servers, and runs commands about single messages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from harness import Server
+from harness import Server, run_command
 
 from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import Keyring, key_of
@@ -18,6 +18,15 @@ KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef0123456789abcdef"}
 def secret() -> bytes:
     """A value that is nowhere yet."""
     return b"secret-" + os.urandom(12).hex().encode()
+
+
+def command(server, *words, status=0):
+    """Run a command against a server, and check its status."""
+    done = run_command(
+        *map(str, words), environment={**os.environ, "LIFTBRIDGE_CLIENT_SERVER": server.address}
+    )
+    assert done.status == status, done.err
+    return done
 
 
 def files_with(where: Server | Path, text: bytes) -> list[Path]:

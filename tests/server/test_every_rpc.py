@@ -155,6 +155,9 @@ ROWS = {
         "EditStream",
         changes=True,
     ),
+    "/liftbridge.cluster.Cluster/ExplainMessage": Row(
+        cluster.ExplainMessageRequest(stream="s", partition=0), "ExplainMessage"
+    ),
     "/liftbridge.cluster.Cluster/DeleteMessages": Row(
         cluster.DeleteMessagesRequest(stream="s", partition=0, offsets=[0]), "DeleteMessages"
     ),

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
-
 import grpc
 import pytest
 import trio
 from calls import create, fresh, nullable, publish, publish_many, read_all, refused, subscribe, take, until
-from erasure_support import KEY, files_with, secret
-from harness import Server, run_command
+from erasure_support import KEY, command, files_with, secret
+from harness import Server
 from operating import Operator
 from servers import described
 
@@ -33,14 +31,6 @@ def server(tmp_path_factory):
 def client(server):
     with sync.connect(server.address) as connected:
         yield connected
-
-
-def command(server, *words, status=0):
-    done = run_command(
-        *map(str, words), environment={**os.environ, "LIFTBRIDGE_CLIENT_SERVER": server.address}
-    )
-    assert done.status == status, done.err
-    return done
 
 
 def filled(api, count=5, **fields):

@@ -108,6 +108,7 @@ COMMANDS = {
     "publish": "publish messages: one, or the lines of a file",
     "subscribe": "print the messages of a stream",
     "get": "print the newest message of a key or subject",
+    "explain": "show the history of one message: times, replicas, readers",
     "table": "write a stream to a Parquet, Arrow or CSV file",
     "cursor": "read and set stored positions",
     "group": "look at consumer groups and their lag",

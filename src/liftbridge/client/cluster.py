@@ -18,9 +18,9 @@ from typing import Any
 from liftbridge.client.cluster_backups import BackupCalls
 from liftbridge.client.cluster_calls import Problem, problems_of, value_of
 from liftbridge.client.cluster_erasures import ErasureCalls
+from liftbridge.client.cluster_history import HistoryCalls
 from liftbridge.client.cluster_mirrors import MirrorCalls
 from liftbridge.client.cluster_queues import QueueCalls
-from liftbridge.client.cluster_readers import ReaderCalls
 from liftbridge.client.cluster_streams import StreamCalls
 from liftbridge.client.errors import NotFoundError
 from liftbridge.proto import cluster_pb2
@@ -199,7 +199,7 @@ class ElectedLeader:
     """Why the leader did not change; empty if it did."""
 
 
-class Cluster(StreamCalls, ReaderCalls, QueueCalls, BackupCalls, MirrorCalls, ErasureCalls):
+class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, ErasureCalls):
     """The operator API, as `client.cluster`.
 
     Every method takes a timeout in seconds and raises the errors that `Client` describes. If the state of the

@@ -23,6 +23,7 @@ from liftbridge.client.cluster_groups import (
     ResetPosition,
     ResetTarget,
 )
+from liftbridge.client.cluster_history import MessageCopy, MessageFacts, MessageHistory, MessageReader
 from liftbridge.client.cluster_mirrors import CreatedMirror, PromotedPartition
 from liftbridge.client.cluster_queues import OpenJob, QueueDescription, QueuePartition, RetriedJobs
 from liftbridge.client.cluster_readers import OpenSubscription, QueueReader, StreamReaders
@@ -96,6 +97,10 @@ __all__ = [
     "PurgedPartition",
     "Erasure",
     "PendingErasure",
+    "MessageHistory",
+    "MessageFacts",
+    "MessageCopy",
+    "MessageReader",
     "Move",
     "ElectedLeader",
     "StreamCursor",

@@ -353,6 +353,7 @@ class Cluster(_Facade[cluster.Cluster]):
     edit_stream = _blocking(cluster.Cluster.edit_stream)
     purge_stream = _blocking(cluster.Cluster.purge_stream)
     delete_message = _blocking(cluster.Cluster.delete_message)
+    explain = _blocking(cluster.Cluster.explain)
     streams = _blocking(cluster.Cluster.streams)
 
 

@@ -27,6 +27,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from operator import methodcaller
+from pathlib import Path
 from typing import Any
 
 from liftbridge._log import (
@@ -40,6 +41,7 @@ from liftbridge._log import (
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.errors import LogClosedError, LogError
 from liftbridge.log.files import PIECE_BYTES, index_path
+from liftbridge.log.layout import BATCH_HEADER
 from liftbridge.log.range_repair import damage_of, examine
 from liftbridge.log.recovery import Damage
 from liftbridge.log.segments import MAX_TIMESTAMP, Before, SealedSegment, open_segments, open_source, scan_to
@@ -309,6 +311,29 @@ class LogReader:
         Raises the errors of `digests`.
         """
         return bool(self.digests(offset, offset + 1, PIECE_BYTES)[0])
+
+    def batch_with(self, offset: int) -> tuple[Path, int, bytes] | None:
+        """Return the file, the position and the header of the batch with an offset, or None. Blocks.
+
+        Raises the errors of `digests`.
+        """
+        while True:
+            segments = self._state.segments
+            if not segments.start <= offset < segments.active.next_offset:
+                return None
+            if (segment := self._open_holder(segments, offset, nowait=False)) is not None:
+                break
+        position, _ = segment.boundary(offset)
+        while position < segment.end:
+            first, following, _, _, size = segment.batch_at(position)
+            if following > offset:
+                return (
+                    (segment.path, position, segment.read(position, BATCH_HEADER))
+                    if first <= offset
+                    else None
+                )
+            position += size
+        return None
 
     def damage_at(self, offset: int) -> list[Damage]:
         """Read the segment with this offset, and return its damage. Blocks. Raises OSError, LogError."""

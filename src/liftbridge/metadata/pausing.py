@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from liftbridge.metadata.elections import running
-from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.model import Partition, Stream
 from liftbridge.metadata.operations import PauseStream, ResumeStream, SetStreamReadonly
 
@@ -39,6 +39,20 @@ def chosen_partitions(stream: Stream, wanted: Sequence[int]) -> tuple[int, ...]:
         if not 0 <= partition_id < count:
             raise no_such_partition(stream, partition_id)
     return tuple(sorted(set(wanted)))
+
+
+def named_partition(stream: Stream, partition_id: int | None) -> Partition:
+    """Return the partition that a request with an offset means. None is for a stream with only one.
+
+    Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND.
+    """
+    if partition_id is None and len(stream.partitions) > 1:
+        raise invalid(
+            f"stream {stream.name!r} has {len(stream.partitions)} partitions, and each has its own offsets; "
+            "name the partition"
+        )
+    (chosen,) = chosen_partitions(stream, [partition_id or 0])
+    return stream.partitions[chosen]
 
 
 def no_such_partition(stream: Stream, partition_id: int) -> MetadataError:

@@ -63,6 +63,9 @@ class ClusterServicer(purerpc.Servicer):
     async def DeleteMessages(self, input_message):
         raise NotImplementedError()
 
+    async def ExplainMessage(self, input_message):
+        raise NotImplementedError()
+
     @property
     def service(self) -> purerpc.Service:
         service_obj = purerpc.Service(
@@ -248,6 +251,15 @@ class ClusterServicer(purerpc.Servicer):
                 liftbridge_dot_proto_dot_cluster__pb2.DeleteMessagesResponse,
             )
         )
+        service_obj.add_method(
+            "ExplainMessage",
+            self.ExplainMessage,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ExplainMessageRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ExplainMessageResponse,
+            )
+        )
         return service_obj
 
 
@@ -415,5 +427,13 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.DeleteMessagesRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.DeleteMessagesResponse,
+            )
+        )
+        self.ExplainMessage = self._client.get_method_stub(
+            "ExplainMessage",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ExplainMessageRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ExplainMessageResponse,
             )
         )

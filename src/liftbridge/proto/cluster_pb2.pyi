@@ -442,6 +442,90 @@ class DeleteMessagesResponse(_message.Message):
     pending: _containers.RepeatedCompositeFieldContainer[PendingErasure]
     def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ...) -> None: ...
 
+class ExplainMessageRequest(_message.Message):
+    __slots__ = ("stream", "partition", "offset", "resume")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    RESUME_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offset: int
+    resume: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., resume: bool = ...) -> None: ...
+
+class MessageFacts(_message.Message):
+    __slots__ = ("subject", "timestamp", "key_bytes", "value_bytes", "headers", "header_bytes", "leader_epoch", "batch_messages", "batch_bytes", "batch_stored_bytes", "compression", "encrypted")
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    VALUE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    HEADER_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    BATCH_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    BATCH_BYTES_FIELD_NUMBER: _ClassVar[int]
+    BATCH_STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    COMPRESSION_FIELD_NUMBER: _ClassVar[int]
+    ENCRYPTED_FIELD_NUMBER: _ClassVar[int]
+    subject: str
+    timestamp: int
+    key_bytes: int
+    value_bytes: int
+    headers: int
+    header_bytes: int
+    leader_epoch: int
+    batch_messages: int
+    batch_bytes: int
+    batch_stored_bytes: int
+    compression: str
+    encrypted: bool
+    def __init__(self, subject: _Optional[str] = ..., timestamp: _Optional[int] = ..., key_bytes: _Optional[int] = ..., value_bytes: _Optional[int] = ..., headers: _Optional[int] = ..., header_bytes: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., batch_messages: _Optional[int] = ..., batch_bytes: _Optional[int] = ..., batch_stored_bytes: _Optional[int] = ..., compression: _Optional[str] = ..., encrypted: bool = ...) -> None: ...
+
+class MessageCopy(_message.Message):
+    __slots__ = ("broker", "leader", "in_sync", "state", "reason", "synced", "synced_time", "file", "position", "next", "digest")
+    BROKER_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    IN_SYNC_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SYNCED_FIELD_NUMBER: _ClassVar[int]
+    SYNCED_TIME_FIELD_NUMBER: _ClassVar[int]
+    FILE_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    broker: str
+    leader: bool
+    in_sync: bool
+    state: str
+    reason: str
+    synced: bool
+    synced_time: int
+    file: str
+    position: int
+    next: int
+    digest: bytes
+    def __init__(self, broker: _Optional[str] = ..., leader: bool = ..., in_sync: bool = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., synced: bool = ..., synced_time: _Optional[int] = ..., file: _Optional[str] = ..., position: _Optional[int] = ..., next: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
+
+class ExplainMessageResponse(_message.Message):
+    __slots__ = ("partition", "state", "source", "message", "committed", "committed_time", "replicas")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_TIME_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    state: str
+    source: str
+    message: MessageFacts
+    committed: bool
+    committed_time: int
+    replicas: _containers.RepeatedCompositeFieldContainer[MessageCopy]
+    def __init__(self, partition: _Optional[int] = ..., state: _Optional[str] = ..., source: _Optional[str] = ..., message: _Optional[_Union[MessageFacts, _Mapping]] = ..., committed: bool = ..., committed_time: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[MessageCopy, _Mapping]]] = ...) -> None: ...
+
 class DescribeStreamsResponse(_message.Message):
     __slots__ = ("streams", "problems")
     STREAMS_FIELD_NUMBER: _ClassVar[int]

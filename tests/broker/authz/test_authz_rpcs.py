@@ -184,7 +184,7 @@ async def test_method_missing_in_the_authorization_table_is_denied(tmp_path):
 @pytest.mark.parametrize("method", CLUSTER_RPCS)
 async def test_operators_need_the_action_of_the_same_name(tmp_path, method):
     context = call(CLUSTER + method)
-    message = SimpleNamespace(stream="*", add_subjects=[], source="*", subject="")
+    message = SimpleNamespace(stream="*", add_subjects=[], source="*", subject="", resume=False)
     also = ["p, joe, *, CreateStream"] if method == "CreateMirror" else []
     allowing = authorizer(tmp_path, f"p, joe, *, {method}", *also)
     assert allowing.admit(context, message, lambda status: None) is None

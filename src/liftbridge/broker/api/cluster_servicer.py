@@ -11,6 +11,7 @@ from __future__ import annotations
 from liftbridge.broker.api.admin import ClusterAdmin
 from liftbridge.broker.api.cluster_status import describe_cluster
 from liftbridge.broker.api.erasing import Erasing
+from liftbridge.broker.api.explaining import Explaining
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import ServerHealth
@@ -41,12 +42,14 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         restoring: Restoring,
         *,
         erasing: Erasing,
+        explaining: Explaining,
     ) -> None:
         self._data = parts.data
         self._controller = parts[Metadata].controller
         self._admin = ClusterAdmin(parts[Metadata], parts[Partitions])
         self._quotas = parts[Quotas].publishing
         self._erasing = erasing
+        self._explaining = explaining
         self._health = health
         self._groups = groups
         self._readers = readers
@@ -169,6 +172,11 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.EditStreamRequest, request: Request
     ) -> cluster_pb2.EditStreamResponse:
         return await self._streams.edit(input_message)
+
+    async def ExplainMessage(
+        self, input_message: cluster_pb2.ExplainMessageRequest, request: Request
+    ) -> cluster_pb2.ExplainMessageResponse:
+        return await self._explaining.explain(input_message)
 
     async def DeleteMessages(
         self, input_message: cluster_pb2.DeleteMessagesRequest, request: Request

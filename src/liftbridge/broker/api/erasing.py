@@ -29,11 +29,12 @@ from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.metadata.erasures import KEPT, check_offsets
-from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
+from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.features import check_level
 from liftbridge.metadata.model import Partition as PartitionModel
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.metadata.pausing import named_partition
 from liftbridge.metadata.stream_operations import EraseMessages
 from liftbridge.metadata.validation import check_purge_stream
 from liftbridge.proto import cluster_pb2, internal_pb2
@@ -102,12 +103,7 @@ class Erasing:
         if request.stream_id not in ("", str(stream.stream_id)):
             raise MetadataError(MetadataCode.NOT_FOUND, f"stream {stream.name!r} was deleted meanwhile")
         request.stream_id = str(stream.stream_id)
-        if not request.HasField("partition") and len(stream.partitions) > 1:
-            raise invalid(
-                f"stream {stream.name!r} has {len(stream.partitions)} partitions, and each has its own "
-                "offsets; name the partition"
-            )
-        return stream, self._controller.state.partition(stream.name, request.partition)
+        return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
 
     async def _plan(
         self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int]

@@ -14,6 +14,7 @@ import trio
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
 from liftbridge.broker.api.erasing import ERASURE_STATE, PLAN_ERASURE, Erasing
+from liftbridge.broker.api.explaining import EXPLAIN, Explaining
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLags
 from liftbridge.broker.api.group_starts import GroupStarts
@@ -63,12 +64,14 @@ class Api(Part):
         self._stream_admin = StreamAdmin(parts)
         self._erasing = Erasing(parts)
         self._health = ServerHealth(parts)
+        self._explaining = Explaining(parts, self._health)
         self._subscriptions = OpenSubscriptions(controller.broker, parts[Access].authorizer)
         cluster.answers |= {
             HEALTH: self._health.answer_health,
             DESCRIBE: self._health.answer_describe,
             PLAN_PURGE: self._stream_admin.answer_plan,
             SUBSCRIPTIONS: self._subscriptions.answer,
+            EXPLAIN: self._explaining.answer,
             PLAN_ERASURE: self._erasing.answer_plan,
             ERASURE_STATE: self._erasing.answer_state,
             REPORT: self._groups.answer_report,
@@ -140,6 +143,7 @@ class Api(Part):
             StreamReaders(controller, listing, offsets, self._subscriptions, self._health, workers.admin),
             Restoring(self._parts, listing, self._health.describe),
             erasing=self._erasing,
+            explaining=self._explaining,
         )
         if authorizer is not None:
             authorizer.changed = streams.routes.touch

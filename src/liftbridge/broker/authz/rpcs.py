@@ -156,6 +156,9 @@ CLUSTER_RPCS = {
 } | {method: Rpc((Check(method, field="stream"),)) for method in ("PurgeStream",)}
 CLUSTER_RPCS["DescribeReaders"] = Rpc((Check("DescribeReaders", field="stream"),))
 CLUSTER_RPCS["DeleteMessages"] = Rpc((Check("DeleteMessages", field="stream"),))
+CLUSTER_RPCS["ExplainMessage"] = Rpc(
+    (Check("ExplainMessage", field="stream"), Check("Subscribe", field="stream", only_with="resume"))
+)
 # New subjects need the rights to create the stream with them, also under a policy without RecordSubject.
 CLUSTER_RPCS["EditStream"] = Rpc(
     (

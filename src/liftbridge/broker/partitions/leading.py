@@ -100,6 +100,7 @@ class Leading(Role):
         self._counted = -1  # messages at the last call of `shrink_buffers`
         self._ids_dropped = self._log.known.dropped
         self.ended = False
+        data.commit_times.continue_at(self._log.next_offset)  # an earlier leader may have committed the rest
         self.followers: Followers | None = None
         self.mirror = None if data.stream.mirror is None else MirrorProgress(self._log.last_timestamp)
         if len(data.model.replicas) > 1:
@@ -496,6 +497,7 @@ class Leading(Role):
     def _release(self, leader: int, committed: int, high_watermark: int) -> None:
         """Send the acks below these offsets, according to their ack policies, and move the high watermark."""
         sink = self._sink
+        self._data.commit_times.note(high_watermark + 1)
         self._data.advance(high_watermark)  # subscribers get their messages before the acks leave
         if sink.acks_wait and (released := sink.release(leader, committed, self._clock())):
             self._acks.enqueue(released)

@@ -33,6 +33,7 @@ from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.problems import Problems
 from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.partitions.role import Role
+from liftbridge.broker.partitions.timeline import Timeline
 from liftbridge.broker.partitions.traffic import Meter
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.held_messages import HeldMessages
@@ -102,6 +103,7 @@ class ReplicaLog:
         stored: what was stored here as the leader.
         log_version: identifies the content of the log for `frame_cache.py`. It is replaced when existing
             messages are removed or changed.
+        sync_times, commit_times: when offsets were synced here, and committed here as the leader.
         erasures_before: so many erasures were complete on all replicas when this log was empty.
         outdated: whether the log may have erased messages that the metadata does not name (`eraser.py`).
     """
@@ -112,6 +114,7 @@ class ReplicaLog:
         "_last_bounds",
         "_log",
         "active_at",
+        "commit_times",
         "counts",
         "directory",
         "erasures_before",
@@ -129,6 +132,7 @@ class ReplicaLog:
         "space",
         "stored",
         "stream",
+        "sync_times",
         "take_offline",
         "waiters",
     )
@@ -164,6 +168,7 @@ class ReplicaLog:
         self.received = EventTimes()
         self.stored, self.sent = Meter(), Meter()
         self.log_version = object()
+        self.sync_times, self.commit_times = Timeline(), Timeline()
         self.erasures_before = 0
         self.outdated = False
         self.waiters = waiters
@@ -252,6 +257,7 @@ class ReplicaLog:
                 power_lost=power_lost,
             )
         )
+        self.sync_times.continue_at(self._log.next_offset)
         self.hide_erased()
 
     def hide_erased(self) -> None:
@@ -303,6 +309,12 @@ class ReplicaLog:
     def messages_changed(self) -> None:
         """Existing messages were removed or replaced, so cached frames are outdated."""
         self.log_version = object()
+
+    def truncated(self) -> None:
+        """The end of the log was removed, and other messages will get its offsets."""
+        self.messages_changed()
+        for times in (self.sync_times, self.commit_times):
+            times.continue_at(self.log.next_offset)
 
     def fail(self, reason: str, cause: Cause = Cause.WRITE_FAILED) -> None:
         """Take the partition offline until its log is open again."""
@@ -397,6 +409,7 @@ class ReplicaLog:
 
     def _on_synced(self, synced_offset: int) -> None:
         """Handle the end of a sync. Everything below `synced_offset` is on disk."""
+        self.sync_times.note(synced_offset)
         self.role.synced(synced_offset)
 
     def _on_sync_failed(self, error: Exception) -> None:

@@ -195,7 +195,7 @@ class Fetcher:
         try:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(cut, action.offset)
-            self.partition.messages_changed()
+            self.partition.truncated()
         except (OSError, LogError) as error:
             self.partition.fail(f"the log could not be truncated at offset {action.offset}: {error}")
         finally:

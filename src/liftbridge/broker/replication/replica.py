@@ -54,8 +54,8 @@ class ReplicaLog(Protocol):
     def role(self) -> Role:
         """What the replica does."""
 
-    def messages_changed(self) -> None:
-        """Messages were removed or replaced."""
+    def truncated(self) -> None:
+        """The end of the log was removed."""
 
     @property
     def repaired(self) -> Callable[[int, str], Awaitable[bool]]:

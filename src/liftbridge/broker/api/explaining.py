@@ -1,0 +1,207 @@
+"""Finds out the history of one message: `ExplainMessage`.
+
+Any server can be asked. It asks every replica what its log has at the offset, and when it synced and
+committed that (`partitions/timeline.py`). The leader's answer describes the message. Without it, that of
+another replica does.
+
+Invariants:
+- The answer has only what a replica has said. One that is slow, gone or too old is reported as unknown.
+- The answer has no key, value or header, and nothing of a message that was erased or purged.
+
+Tests: tests/server/test_server_explain.py, tests/clustering/test_explain.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import trio
+
+from liftbridge.broker.api.server_health import ServerHealth
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.parts import Parts
+from liftbridge.grpc_messages import PREFIX_SIZE
+from liftbridge.log import CorruptBatchError, Log, LogError
+from liftbridge.log.layout import FormatError, parse_batch_header
+from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
+from liftbridge.metadata.model import Partition as PartitionModel
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.metadata.pausing import named_partition
+from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
+from liftbridge.quantities import INT64_MAX
+
+EXPLAIN = "replicas.explain"
+
+# The server adds them to every message.
+_ADDED_HEADERS = ("subject", "reply")
+_Response = cluster_pb2.ExplainMessageResponse
+
+
+class Explaining:
+    """Explains messages, and answers other servers that do."""
+
+    def __init__(self, parts: Parts, health: ServerHealth) -> None:
+        self._controller = parts[Metadata].controller
+        self._streams = parts[Partitions].streams
+        self._pausing = parts[Partitions].pausing
+        self._health = health
+
+    async def explain(self, request: cluster_pb2.ExplainMessageRequest) -> _Response:
+        """Return the history of a message. Raises MetadataError."""
+        if not 0 <= request.offset < INT64_MAX:
+            raise invalid(f"{request.offset} is not the offset of a message")
+        if request.stream not in self._controller.state.streams:
+            await self._controller.refresh()
+        stream, model = self._chosen(request)
+        if request.resume and model.paused:
+            try:
+                await self._pausing.resumed(stream.name, model.id)
+            except NoRoomError as error:
+                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+            stream, model = self._chosen(request)
+        answers = await self._ask_replicas(stream, model, request.offset)
+        response = _combined(model, answers, request.offset)
+        if response.state == "behind":
+            raise MetadataError(
+                MetadataCode.NOT_FOUND,
+                f"partition {model.id} of stream {stream.name!r} has no offset {request.offset} yet; its "
+                f"next message gets offset {answers[model.leader].replicas[0].next}",
+            )
+        return response
+
+    def _chosen(self, request: cluster_pb2.ExplainMessageRequest) -> tuple[Stream, PartitionModel]:
+        stream = self._controller.state.stream(request.stream)
+        return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
+
+    async def _ask_replicas(self, stream: Stream, model: PartitionModel, offset: int) -> dict[str, _Response]:
+        question = internal_pb2.ExplainQuestion(
+            stream_id=stream.stream_id.bytes, partition=model.id, offset=offset
+        ).SerializeToString()
+        raw, silent = await self._health.ask_others(EXPLAIN, question, model.replicas)
+        if self._controller.broker in model.replicas:
+            raw[self._controller.broker] = await self.answer(question)
+        answers = {}
+        for broker in model.replicas:
+            record = self._controller.state.brokers.get(broker)
+            alive = record is not None and record.alive
+            reason = silent.get(broker, "its version is too old" if alive else "it sends no heartbeats")
+            answers[broker] = _Response.FromString(raw[broker]) if broker in raw else _unknown(reason)
+        return answers
+
+    async def answer(self, payload: bytes) -> bytes:
+        """Tell what the replica here has at an offset. Raises OperationError for an invalid request."""
+        question = decode_message(internal_pb2.ExplainQuestion, payload, "a question about a message")
+        partition = self._streams.replica((decode_stream_id(question.stream_id), question.partition))
+        if partition is None:
+            return _unknown("it has not opened the partition yet").SerializeToString()
+        return (await _own(partition, question.offset)).SerializeToString()
+
+
+def _unknown(reason: str) -> _Response:
+    return _Response(state="unknown", replicas=[cluster_pb2.MessageCopy(state="unknown", reason=reason)])
+
+
+async def _own(partition: Partition, offset: int) -> _Response:
+    """Return what one replica knows, as if there were no others."""
+    data = partition.data
+    if not data.is_open or partition.reason:
+        closed = "the partition is paused" if partition.model.paused else "its log is not open"
+        return _unknown(partition.reason or closed)
+    log = data.log
+    try:
+        found = await trio.to_thread.run_sync(_read, log, offset)
+    except (OSError, LogError, FormatError) as error:
+        return _unknown(f"its log cannot be read: {error}")
+    (copy,) = found.replicas
+    copy.next = log.next_offset
+    if copy.state == "stored":
+        copy.synced = offset < log.synced_offset
+        copy.synced_time = data.sync_times.time_of(offset)
+        found.committed_time = data.commit_times.time_of(offset)
+    found.committed = offset <= data.high_watermark
+    if offset in partition.model.erasures.offsets:
+        found.state = "erased"
+    elif offset < partition.model.purged:
+        found.state = "purged"
+    return found
+
+
+def _read(log: Log, offset: int) -> _Response:
+    """Return what a log has at an offset. Blocks. Raises OSError, LogError, FormatError."""
+    found = _Response()
+    copy = found.replicas.add()
+    if offset >= log.next_offset:
+        found.state = copy.state = "behind"
+        return found
+    try:
+        digests, _, _ = log.reader.digests(offset, offset + 1, 1 << 20)
+        frame, _ = log.reader.read_frames(offset, offset + 1, b"")
+        batch = log.reader.batch_with(offset) if digests else None
+    except CorruptBatchError as error:
+        found.state = copy.state = "damaged"
+        copy.reason = error.reason
+        return found
+    if batch is None:
+        found.state, copy.state = "removed" if offset < log.start_offset else "empty", "absent"
+        return found
+    found.state, copy.state, copy.digest = "stored" if frame else "expired", "stored", digests[8:]
+    copy.file, copy.position, header = batch[0].name, batch[1], parse_batch_header(batch[2])
+    if frame:
+        message = api_pb2.Message.FromString(frame[PREFIX_SIZE:])
+        headers = {name: value for name, value in message.headers.items() if name not in _ADDED_HEADERS}
+        found.message.CopyFrom(
+            cluster_pb2.MessageFacts(
+                subject=message.subject,
+                timestamp=message.timestamp,
+                key_bytes=len(message.key),
+                value_bytes=len(message.value),
+                headers=len(headers),
+                header_bytes=sum(len(name.encode()) + len(value) for name, value in headers.items()),
+                leader_epoch=header.epoch,
+                batch_messages=header.count,
+                batch_bytes=header.raw_length,
+                batch_stored_bytes=header.length,
+                compression=header.codec,
+                encrypted=header.encrypted,
+            )
+        )
+    return found
+
+
+def _combined(model: PartitionModel, answers: Mapping[str, _Response], offset: int) -> _Response:
+    """Return the history of a message, from the answers of all replicas."""
+
+    def rank(broker: str) -> tuple[bool, bool, bool]:
+        state = answers[broker].state
+        is_silent = state in ("unknown", "damaged") or (state == "behind" and broker != model.leader)
+        return is_silent, broker != model.leader, broker not in model.isr
+
+    source = min(answers, key=rank)
+    best, digest = answers[source], answers[source].replicas[0].digest
+    response = _Response(partition=model.id, state=best.state, source=source)
+    if rank(source)[0]:
+        damaged = any(each.state == "damaged" for each in answers.values())
+        response.state, response.source = "damaged" if damaged else "unknown", ""
+    if offset in model.erasures.offsets:
+        response.state = "erased"
+    elif offset < model.purged:
+        response.state = "purged"
+    if response.state == "stored":
+        response.message.CopyFrom(best.message)
+    for broker, answer in answers.items():
+        copy = response.replicas.add(
+            broker=broker, leader=broker == model.leader, in_sync=broker in model.isr
+        )
+        copy.MergeFrom(answer.replicas[0])
+        if copy.digest and digest and copy.digest != digest:
+            copy.state = "different"
+        elif copy.digest:
+            response.committed |= answer.committed
+            response.committed_time = response.committed_time or answer.committed_time
+        copy.ClearField("digest")  # it would let a caller guess a short value
+    response.committed |= best.committed
+    return response
