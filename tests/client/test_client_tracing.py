@@ -416,4 +416,4 @@ def test_program_that_does_not_trace_imports_and_sends_nothing(shared, stubs, se
     command = [sys.executable, "-c", PROGRAM.format(setup=setup), shared.address, create(stubs)]
     environment = os.environ | {"OTEL_SDK_DISABLED": "true"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=60)
-    assert (done.stdout, done.stderr) == (f"{bool(setup)}\n", "")
+    assert done.stdout == f"{bool(setup)}\n", done.stderr

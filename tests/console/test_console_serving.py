@@ -31,6 +31,18 @@ def test_the_page_and_its_files_are_served_until_a_signal(shared):
         assert process.wait(TIMEOUT) == 0
 
 
+def test_a_signal_ends_a_long_answer_without_a_traceback(shared, stubs):
+    with (
+        started(shared.address) as (url, process),
+        httpx.stream(
+            "GET", f"{url}api/tail", params={"stream": create(stubs)}, headers=OURS, timeout=TIMEOUT
+        ),
+    ):
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(TIMEOUT) == 0
+        assert b"Traceback" not in process.stderr.read()
+
+
 def test_new_messages_come_as_lines(shared, stubs):
     create(stubs, "fresh", partitions=2)
     with started(shared.address) as (url, _), httpx.Client(headers=OURS, timeout=TIMEOUT) as http:

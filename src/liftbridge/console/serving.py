@@ -7,6 +7,7 @@ Tests: tests/console/test_console_serving.py.
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import logging
 import os
@@ -95,6 +96,7 @@ def serve(target: Target, options: Options, started: Callable[[str], None]) -> N
         if renewal is not None:
             config.ssl = renewal.context
         server = uvicorn.Server(config)
+        logging.getLogger("uvicorn.error").addFilter(_is_no_cancellation)
         for number in (signal.SIGINT, signal.SIGTERM):
             # uvicorn ends at a signal, and sends it once more to whoever handled it before.
             signal.signal(number, lambda *_: None)
@@ -105,6 +107,11 @@ def serve(target: Target, options: Options, started: Callable[[str], None]) -> N
     finally:
         for listener in listeners:
             listener.close()
+
+
+def _is_no_cancellation(record: logging.LogRecord) -> bool:
+    """uvicorn cancels long answers when it stops, and says so. It would also log a traceback for each."""
+    return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
 class Renewal:
