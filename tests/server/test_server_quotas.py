@@ -281,8 +281,7 @@ def test_python_client_waits_beyond_its_timeout_and_operators_see_why(open_serve
     with sync.connect(open_server.address) as client:
         client.create_stream(stream)
         with client.publisher(stream, ack_policy=policy, ack_timeout=2) as publisher:
-            for value in values:
-                publisher.send(value)
+            publisher.send_batch(values)  # at once, however slow this process is
     status = run_command("cluster", "status", "--server", open_server.address)
     assert [each.value for each in read(open_server.api(), stream, 250)] == values
     assert caplog.text.count("client '127.0.0.1' is above its quota of 50 per second") == 1
