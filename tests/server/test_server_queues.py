@@ -234,6 +234,16 @@ def test_removed_jobs_are_counted(server, api):
     server.wait_log("jobs were not done, because")
 
 
+def test_erased_job_is_not_delivered_again(api):
+    stream = filled(api, 3)
+    with Worker(api, stream, 1) as worker:
+        assert worker.offsets(1) == [0]
+        operate(api, "DeleteMessages", cluster_pb2.DeleteMessagesRequest(stream=stream, offsets=[0, 1]))
+        worker.settle(retry=fail(0, after_ms=0))
+        assert worker.offsets(1) == [2]
+        assert figures(api, stream).removed == 2
+
+
 def test_compacted_jobs_are_counted_unless_they_were_gone_before(api):
     settings = {
         "compactEnabled": nullable(True),

@@ -622,3 +622,12 @@ def old_leader_confirms_jobs():
         if request.kind == request.WRITE:
             answer.outcome = answer.OK
         return answer, records
+
+
+@cluster
+def dead_letter_stored_again():
+    """A new leader of a queue does not look for the letters that the old one has stored."""
+
+    @around(Queue, "since")
+    def since(original, self, offsets):
+        return 1 << 62
