@@ -460,8 +460,10 @@ def stored_form(received: bytes) -> bytes:
     message = api_pb2.Message.FromString(received)
     message.stream = ""
     message.partition = 0
+    headers = message.headers
     for name in ADDED_HEADERS:
-        message.headers.pop(name, None)
+        if name in headers:  # `pop` is written in Python, and takes a quarter of the time here
+            del headers[name]
     return message.SerializeToString(deterministic=True)
 
 

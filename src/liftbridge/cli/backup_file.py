@@ -63,9 +63,9 @@ class Writable(Protocol):
 
 
 class BackupWriter:
-    def __init__(self, file: Writable, magic: bytes = MAGIC) -> None:
+    def __init__(self, file: Writable, magic: bytes = MAGIC, level: int = 3) -> None:
         self._file = file
-        self._compressor = zstandard.ZstdCompressor(level=3)
+        self._compressor = zstandard.ZstdCompressor(level=level)
         self._file.write(magic + _VERSION.pack(VERSION))
 
     def write(self, block: backup_pb2.Block) -> None:

@@ -96,7 +96,8 @@ class _Cutter:
         self._blocks: list[backup_pb2.Block] = []
         self._size = 0
 
-    async def add(self, messages: Sequence[bytes]) -> None:
+    async def add(self, block: backup_pb2.Block) -> None:
+        messages = list(block.messages.messages)
         while messages:
             count = len(messages)
             if self._old:
@@ -106,7 +107,7 @@ class _Cutter:
                 if not before and self._blocks and self._object.first_offset < old.first_offset:
                     await self.cut()
             if count:
-                self._append(messages[:count])
+                self._append(messages[:count], block)
             else:
                 await self.cut()
                 self._old.popleft()
@@ -115,7 +116,8 @@ class _Cutter:
             if self._size >= OBJECT_BYTES * (2 if self._old else 1):
                 await self.cut()
 
-    def _append(self, messages: Sequence[bytes]) -> None:
+    def _append(self, messages: Sequence[bytes], block: backup_pb2.Block) -> None:
+        """Add some or all messages of a block to the object."""
         stored, parse = self._object, api_pb2.Message.FromString
         if not self._blocks:
             first = parse(messages[0])
@@ -125,9 +127,9 @@ class _Cutter:
         stored.last_offset, stored.last_checksum = offset_of(messages[-1]), zlib.crc32(messages[-1])
         stored.messages += len(messages)
         stored.checksum = checksum_of(messages, stored.checksum)
-        block = backup_pb2.Block()
-        block.messages.stream, block.messages.partition = self._partition.stream, self._partition.partition
-        block.messages.messages.extend(messages)
+        if len(messages) < len(block.messages.messages):
+            name, number = self._partition.stream, self._partition.partition
+            block = backup_pb2.Block(messages={"stream": name, "partition": number, "messages": messages})
         self._blocks.append(block)
         self._size += sum(map(len, messages))
 
@@ -181,7 +183,7 @@ class IncrementalBackup(Backup):
     async def _take(self, block: backup_pb2.Block) -> None:
         if block.HasField("messages"):
             assert self._cutter is not None
-            await self._cutter.add(list(block.messages.messages))
+            await self._cutter.add(block)
             return
         if block.HasField("stream"):
             block.stream.created = self._created[block.stream.name]

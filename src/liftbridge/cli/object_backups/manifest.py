@@ -33,6 +33,7 @@ _MANIFEST_MAGIC, _DATA_MAGIC = b"LBMANIFE", b"LBOBJECT"
 _MANIFEST_NAME = re.compile(rf"{MANIFESTS}/([0-9]{{10}})")
 _DATA_NAME = re.compile(rf"{DATA}/([0-9]{{10}})/[0-9a-f]{{32}}")
 _SUMMARY_BYTES = 4096
+_ZSTD_LEVEL = 1  # level 3 takes five times as long for messages that cannot be compressed
 
 
 def manifest_name(number: int) -> str:
@@ -140,7 +141,9 @@ def decode_messages(store: Store, stored: backup_pb2.StoredObject) -> list[backu
 
 
 def checksum_of(messages: Iterable[bytes], before: int = 0) -> int:
-    return zlib.crc32(b"".join(messages), before)
+    for message in messages:
+        before = zlib.crc32(message, before)
+    return before
 
 
 def offset_of(message: bytes) -> int:
@@ -149,7 +152,7 @@ def offset_of(message: bytes) -> int:
 
 def _encoded(magic: bytes, blocks: Iterable[backup_pb2.Block], end: backup_pb2.End) -> bytes:
     file = io.BytesIO()
-    writer = BackupWriter(file, magic)
+    writer = BackupWriter(file, magic, _ZSTD_LEVEL)
     for block in blocks:
         writer.write(block)
     writer.write(backup_pb2.Block(end=end))
