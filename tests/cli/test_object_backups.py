@@ -339,6 +339,18 @@ def test_key_stays_deleted_whose_tombstone_no_backup_has_seen(tmp_path, url):
         assert restored(server, url) == contents(stubs, name)
 
 
+def test_erased_message_leaves_the_storage_with_the_older_backups(shared, stubs, s3, url):
+    name = create(stubs)
+    for some in ([b"a", b"private", b"b"], [b"c"]):
+        publish_many(stubs, name, some)
+        back_up(shared, url, name)
+    assert b"private" in b"".join(s3.objects(url).values())
+    cli(shared, "stream", "delete-message", name, "1", "--yes")
+    assert back_up(shared, url, name, "--keep", "1")["sent_messages"] == 2
+    assert b"private" not in b"".join(s3.objects(url).values())
+    assert values(name, url) == [b"a", b"b", b"c"]
+
+
 def test_expired_last_message_is_no_reason_to_send_the_others_again(shared, stubs, url):
     name = create(stubs)
     publish(stubs, name, b"stays")

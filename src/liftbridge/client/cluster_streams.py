@@ -88,6 +88,8 @@ class PartitionContents:
     """In a mirror: the offsets that its source has committed and it has not. None while it does not copy."""
     mirror_time: int | None = None
     """In a mirror: it has everything that its source had at this time, in ns; 0 if that is unknown."""
+    erasures: int | None = None
+    """How many offsets `delete_message` has erased so far. It tells a copy that it has too much."""
 
     @property
     def stored(self) -> int | None:

@@ -32,6 +32,7 @@ async def add_partition(entry: cluster_pb2.StreamDescription, partition: Partiti
     entry.bytes.append(data.log.size_bytes if data.is_open else UNKNOWN)
     entry.oldest_time.append(oldest)
     entry.newest_time.append(newest)
+    entry.erasures.append(partition.model.erasures.count)
     if partition.stream.mirror is not None:
         progress = None if partition.leading is None else partition.leading.mirror
         lag = None if progress is None else progress.lag(data.high_watermark)

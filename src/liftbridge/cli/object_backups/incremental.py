@@ -5,6 +5,7 @@ emptied, and reading begins behind them. One message proves that: the last one o
 
 Otherwise the whole partition is read and compared with the old objects, and those that differ are sent again:
 - It is compacted. A tombstone may have come and gone, and the old objects would bring its key back.
+- Messages were erased in it.
 - It has lost its newest messages, and others may have their offsets.
 - An old object is missing in the storage.
 
@@ -177,7 +178,7 @@ class IncrementalBackup(Backup):
             for number, old in self._old_partitions(name).items():
                 if number not in self.manifest.partitions.get(name, ()):
                     kept = self._new_partition(name, number, old.first_offset, old)
-                    kept.compacted = old.compacted
+                    kept.compacted, kept.erasures = old.compacted, old.erasures
                     kept.objects.extend(filter(self._is_usable, old.objects))
 
     async def _take(self, block: backup_pb2.Block) -> None:
@@ -231,7 +232,9 @@ class IncrementalBackup(Backup):
         new = self._new_partition(name, number, found.first_offset, old)
         new.truncations += truncated
         new.compacted = self._compacted.get(name, True)
-        grown = not (truncated or new.compacted or old.compacted) and found.first_offset >= old.first_offset
+        new.erasures = found.erasures or 0
+        changed = truncated or new.compacted or old.compacted or new.erasures != old.erasures
+        grown = not changed and found.first_offset >= old.first_offset
         if grown and objects and len(usable) == len(objects):
             new.objects.extend(objects)
             start, usable = objects[-1].last_offset + 1, []
