@@ -23,7 +23,8 @@ from time import monotonic
 import anyio
 import anyio.abc
 
-from liftbridge.client import background
+from liftbridge.client.background import Job as Task
+from liftbridge.client.background import protected
 from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
@@ -99,7 +100,7 @@ class Intake:
         self._router.forget(self.opening.stream)
         info = await self._router.stream(self.opening.stream)
         self._created = info.creation_timestamp
-        async with background.Job(self._router.tasks, lambda: self._run(info)):
+        async with Task(self._router.tasks, lambda: self._run(info)):
             leases = Leases(self._router, self._calls, self.opening.worker)
             try:
                 await self._first_answers()
@@ -274,7 +275,7 @@ class Intake:
             async with anyio.create_task_group() as self._tasks:
                 self._follow(info)
                 self.opening.new_only = False  # of a partition that is added, all messages are new
-                self._tasks.start_soon(background.protected(self._look_for_leaders))
+                self._tasks.start_soon(protected(self._look_for_leaders))
                 await self._tick()
         finally:
             self._closed = True
@@ -293,7 +294,7 @@ class Intake:
             self._calls[number] = call
             self.credit.partitions.append(call.holdings)
             self._running += 1
-            self._tasks.start_soon(background.protected(self._serve), call)
+            self._tasks.start_soon(protected(self._serve), call)
 
     async def _serve(self, call: WorkCall) -> None:
         try:

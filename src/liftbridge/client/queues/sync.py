@@ -18,7 +18,8 @@ from typing import Any
 
 import anyio
 
-from liftbridge.client import background
+from liftbridge.client.background import Background
+from liftbridge.client.background import Job as Task
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.queues import jobs, methods
 from liftbridge.client.queues.holdings import Delivery
@@ -111,13 +112,13 @@ class Working:
         self._grace = grace
         self._failure: BaseException | None = None
 
-    def run(self, tasks: background.Background) -> None:
+    def run(self, tasks: Background) -> None:
         """Work until SIGTERM or Ctrl-C. Raises the error that has ended the worker."""
         concurrency = self._concurrency
         in_main = concurrency == 1 and threading.current_thread() is threading.main_thread()
         with SIGTERM.caught(), self._queue, ExitStack() as stack, suppress(GraceOver):
             stack.callback(self._give_back)
-            watching = Held(self._loop, self._loop.call(background.Job, tasks, lambda: self._watch(in_main)))
+            watching = Held(self._loop, self._loop.call(Task, tasks, lambda: self._watch(in_main)))
             watching.open()
             try:
                 if concurrency == 1:

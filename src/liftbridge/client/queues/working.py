@@ -18,7 +18,8 @@ from types import FrameType
 
 import anyio
 
-from liftbridge.client import background
+from liftbridge.client.background import Background, protected
+from liftbridge.client.background import Job as Task
 from liftbridge.client.errors import JobLostError, LiftbridgeError
 from liftbridge.client.queues.holdings import Delivery
 from liftbridge.client.queues.intake import Intake
@@ -100,9 +101,9 @@ class Working:
         self._ended = anyio.Event()
         self._failure: BaseException | None = None
 
-    async def run(self, tasks: background.Background, grace: float) -> None:
+    async def run(self, tasks: Background, grace: float) -> None:
         """Work until SIGTERM or cancellation. Raises the error that has ended the worker."""
-        async with background.Job(tasks, self._run):
+        async with Task(tasks, self._run):
             try:
                 await self._ending.wait()
             finally:
@@ -118,10 +119,10 @@ class Working:
     async def _run(self) -> None:
         try:
             async with anyio.create_task_group() as watching:
-                watching.start_soon(background.protected(self._end_on_sigterm))
+                watching.start_soon(protected(self._end_on_sigterm))
                 async with anyio.create_task_group() as handling:
                     for _ in range(self._concurrency):
-                        handling.start_soon(background.protected(self._handle_jobs))
+                        handling.start_soon(protected(self._handle_jobs))
                 watching.cancel_scope.cancel()
         finally:
             self._ending.set()
