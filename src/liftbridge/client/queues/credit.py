@@ -19,7 +19,7 @@ from liftbridge.client.queues.holdings import Holdings
 
 PATIENCE = 0.02  # seconds without a job after which a partition counts as empty
 _AHEAD = 0.05  # seconds of work in the reserve
-_STALLED = 0.2  # seconds without a start after which a busy worker needs no reserve
+_STALLED = 0.2  # seconds that jobs may wait in a reserve which is too large, or behind running jobs
 _TOLERANCE = 4  # times the wanted reserve that a worker keeps, as the durations of jobs vary
 _RESERVE_BYTES = 16 << 20
 _MOST_STARTED = 8_000  # a leader that cannot store results gets no more than these in a new call
@@ -58,11 +58,7 @@ class Credit:
         reserved = sum([len(each.reserve) for each in usable])
         ahead = self._ahead(waiting, now)
         if reserved > waiting + _TOLERANCE * ahead:
-            surplus = reserved - waiting - ahead
-            for each in usable:
-                if count := min(surplus, len(each.reserve)):
-                    each.give_back(count)
-                    surplus -= count
+            self._give_back(usable, reserved - waiting - ahead, now if ahead else math.inf)
             return
         usable = [each for each in usable if len(each.started) < _MOST_STARTED]
         busy = [each for each in usable if not each.offer or now < each.active_at + PATIENCE]
@@ -82,6 +78,15 @@ class Credit:
         at_a_time = max(1, waiting + sum([each.running for each in self.partitions]))
         by_time = at_a_time * _AHEAD / max(self.duration, 1e-9)
         return int(min(self._most_reserve, by_time, _RESERVE_BYTES / self.size))
+
+    @staticmethod
+    def _give_back(partitions: list[Holdings], surplus: int, now: float) -> None:
+        """Take no more jobs, and release those that have waited. One slow job among many proves nothing."""
+        for each in partitions:
+            count = min(surplus, len(each.reserve)) if now > each.active_at + _STALLED else 0
+            if count or (each.reserve and each.offer):
+                each.give_back(count)
+                surplus -= count
 
     def _ask(self, chosen: list[Holdings], wanted: int, now: float) -> None:
         each_gets, rest = divmod(wanted, len(chosen))
