@@ -108,6 +108,18 @@ def test_empty_partition_keeps_its_offer_and_does_not_count():
     assert [each.offer for each in partitions] == [1, 1]
 
 
+def test_one_slow_job_among_many_does_not_cost_the_reserve():
+    credit, (only,) = credit_of(1, 1e-5)
+    deliver(only, *range(1000))
+    credit.note_duration(0.02)
+    credit.started_at = 0.02
+    credit.share(0, 0.02)
+    assert len(only.reserve) == 1000
+    credit.started_at = 0.3
+    credit.share(0, 0.3)
+    assert len(only.reserve) == 19
+
+
 @pytest.mark.parametrize(("now", "released"), [(0.1, 0), (1.0, 99), (5.0, 0)])
 def test_stalled_worker_gives_its_reserve_back_while_that_is_valid(now, released):
     credit, (only,) = credit_of(1, 1e-5)

@@ -12,10 +12,9 @@ from typing import Any, Literal
 
 from liftbridge.client.cluster_calls import OperatorCalls, value_of
 from liftbridge.client.errors import UnsupportedError
-from liftbridge.client.queues.calls import no_queues
+from liftbridge.client.queues.calls import SERVICE, no_queues
 from liftbridge.proto import queue_pb2
 
-_SERVICE = "/liftbridge.queue.Queue/"
 _SUMMED = (
     *("waiting", "in_progress", "delayed", "dead"),
     *("done", "deliveries", "redeliveries", "removed", "purged", "dead_letters"),
@@ -148,7 +147,7 @@ class QueueCalls(OperatorCalls):
     async def _call_for_queues(self, method: str, request: Any, timeout: float | None) -> Any:
         payload = request.SerializeToString()
         try:
-            raw = await self._router.call(_SERVICE + method, payload, timeout or self._options.timeout)
+            raw = await self._router.call(SERVICE + method, payload, timeout or self._options.timeout)
         except UnsupportedError as error:
             raise no_queues(error) from None
         return getattr(queue_pb2, f"{method}Response").FromString(raw)

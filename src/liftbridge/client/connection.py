@@ -59,9 +59,8 @@ _READ_SIZE = 256 * 1024
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
-WORK = "/liftbridge.queue.Queue/Work"
 # Calls that last until the client ends them.
-_LASTING = ("Subscribe", "PublishAsync", WORK)
+_LASTING = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
 _CHUNK = 256 * 1024  # of one call at a time, so that calls take turns
 _TAKE = 64 * 1024  # messages a reader gets at once
 _TAKE_IN_TURN = 32 * 1024  # bytes that `Call.on_messages` gets; more is worth waking a task

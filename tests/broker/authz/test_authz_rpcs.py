@@ -64,14 +64,14 @@ def test_every_method_has_an_entry():
 
 def test_python_client_calls_every_rpc_and_repeats_only_repeatable_ones():
     folder = Path(inspect.getfile(liftbridge.client)).parent
-    source = "".join(path.read_text(encoding="utf-8") for path in folder.glob("*.py"))
+    source = "".join(path.read_text(encoding="utf-8") for path in folder.rglob("*.py"))
     name = r'\(\s*f?"(?:{SERVICE})?([A-Z]\w+)"'
     repeated = set(
-        re.findall(r"(?:router\.call|self\.call|_call|call_leader|_call_for_cursor)" + name, source)
+        re.findall(r"(?:router\.call|self\.call|_call|call_leader|_call_for_\w+)" + name, source)
     )
     once = set(re.findall(r"connection\.(?:call|unary)" + name, source))
     rpcs = {path.rpartition("/")[2]: rpc for path, rpc in RPCS.items()}
-    assert set(rpcs) - set(QUEUES.methods_by_name) <= repeated | once <= set(rpcs)
+    assert repeated | once == set(rpcs) - {"ListQueues"}  # DescribeQueues has the names too
     assert repeated <= {name for name, rpc in rpcs.items() if rpc.repeatable}
 
 

@@ -17,7 +17,7 @@ from time import monotonic
 import anyio
 
 from liftbridge.client.background import protected
-from liftbridge.client.connection import WORK, Call, Connection
+from liftbridge.client.connection import Call, Connection
 from liftbridge.client.errors import (
     NotFoundError,
     RpcError,
@@ -39,6 +39,7 @@ from liftbridge.proto import queue_pb2
 
 logger = logging.getLogger("liftbridge.client")
 
+SERVICE = "/liftbridge.queue.Queue/"
 _PASSING = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.ABORTED)
 _STEADY = 1.0  # seconds of a call after which the next one follows without a pause
 _WORTH_A_WARNING = 10.0  # seconds without a call; an election takes less
@@ -151,7 +152,7 @@ class WorkCall:
             raise StreamDeletedError(StatusCode.NOT_FOUND, f"stream {holdings.stream!r} was deleted")
         self.leader = (await self._router.partition(holdings.stream, holdings.partition)).leader
         connection = await self._router.leader(holdings.stream, holdings.partition, lasting=True)
-        with await connection.call(WORK) as call:
+        with await connection.call(f"{SERVICE}Work") as call:
             self._connection, self.unanswered = connection, 0.0
             call.on_messages = self._take
             fault = None

@@ -20,13 +20,12 @@ from time import monotonic
 import anyio
 
 from liftbridge.client.errors import LiftbridgeError
-from liftbridge.client.queues.calls import WorkCall
+from liftbridge.client.queues.calls import SERVICE, WorkCall
 from liftbridge.client.routing import Router
 from liftbridge.proto import queue_pb2
 
 logger = logging.getLogger("liftbridge.client")
 
-_EXTEND = "/liftbridge.queue.Queue/Extend"
 _LOOK = 0.1  # seconds between two looks at the calls
 _SILENT = 0.4  # of the time for which a leader keeps the reserve: then the thread takes over
 _PAUSE = 0.25  # of that time, between two extensions
@@ -54,7 +53,10 @@ class Leases:
     def _run(self) -> None:
         while not self._stopping.wait(_LOOK):
             if self._neglected():
-                anyio.run(self._stand_in, backend="asyncio")
+                try:
+                    anyio.run(self._stand_in, backend="asyncio")
+                except (OSError, ValueError) as error:  # the file with the token is being replaced
+                    logger.info("no lease could be extended: %s", error)
 
     def _neglected(self) -> list[WorkCall]:
         return [call for call in list(self._calls.values()) if _is_neglected(call)]
@@ -83,7 +85,11 @@ class Leases:
             )
             try:
                 await router.call_leader(
-                    _EXTEND, request.SerializeToString(), opening.stream, opening.partition, timeout
+                    f"{SERVICE}Extend",
+                    request.SerializeToString(),
+                    opening.stream,
+                    opening.partition,
+                    timeout,
                 )
             except LiftbridgeError as error:
                 logger.info("the lease in %s could not be extended: %s", holdings, error)

@@ -135,7 +135,7 @@ class Working:
             self._loop.call(self._queue._intake.abandon, None)
 
     async def _watch(self, in_main: bool) -> None:
-        await SIGTERM.wait()
+        await SIGTERM.wait(self._queue._intake)
         self._queue._intake.stop()
         if in_main:
             await anyio.sleep(self._grace)

@@ -76,9 +76,11 @@ class Sigterm:
             self._interrupts = False
             raise GraceOver
 
-    async def wait(self) -> None:
+    async def wait(self, intake: Intake) -> None:
+        """Wait for the signal, and say so: a program with other tasks does not end with its worker."""
         while not self.received:  # noqa: ASYNC110  # a signal handler must not touch the event loop
             await anyio.sleep(_LOOK)
+        logger.info("SIGTERM: the worker of stream %r ends after its running jobs", intake.opening.stream)
 
 
 SIGTERM = Sigterm()
@@ -129,7 +131,7 @@ class Working:
             self._ended.set()
 
     async def _end_on_sigterm(self) -> None:
-        await SIGTERM.wait()
+        await SIGTERM.wait(self._intake)
         self._ending.set()
 
     async def _handle_jobs(self) -> None:
