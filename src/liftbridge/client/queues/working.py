@@ -14,7 +14,7 @@ import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
+from types import CoroutineType, FrameType
 
 import anyio
 
@@ -139,7 +139,7 @@ class Working:
             while not SIGTERM.received and (job := await self._intake.take()) is not None:
                 try:
                     running = self._handler(Job(self._intake, job))
-                    if inspect.isawaitable(running):
+                    if type(running) is CoroutineType or inspect.isawaitable(running):
                         await running
                 except BaseException as error:
                     self._fail(job, error)
