@@ -259,7 +259,7 @@ def parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--jobs", type=common.positive, default=200_000, help="(200000)")
     add("--workers", type=common.positive, default=100, help="(100)")
-    add("--job-seconds", type=float, default=0.03, help="average time of a job (0.03)")
+    add("--job-seconds", type=float, default=0.002, help="average time of a job (0.002)")
     add("--lease", type=float, default=10.0, help="of the workers in seconds (10)")
     add(
         "--pause", type=float, default=20.0, help="longest time between two faults of servers in seconds (20)"

@@ -74,7 +74,10 @@ class Worker:
             lambda: anyio.run(self._work_async, backend="asyncio"),
             lambda: anyio.run(self._loop_async, backend="trio"),
         ]
-        styles[style % len(styles)]()
+        try:
+            styles[style % len(styles)]()
+        except lc.DeadlineExceededError:  # it has connected to a frozen server, and is replaced
+            logging.exception("the worker cannot begin")
 
     def _note(self, event: Event, job: Any) -> None:
         os.write(self._events, _RECORD.pack(event, int(job.value.split()[0]), time.monotonic_ns()))

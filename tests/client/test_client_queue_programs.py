@@ -20,13 +20,21 @@ from liftbridge.client import sync
 PAGE = (Path(__file__).parents[2] / "docs" / "queues.md").read_text(encoding="utf-8")
 # A job prints its value, and lasts until the test sends a line.
 WORKER = """
-import os, sys, anyio, liftbridge.client as lc, liftbridge.client.sync
+import multiprocessing, os, sys, time, anyio, liftbridge.client as lc, liftbridge.client.sync
 address, name, style, grace = sys.argv[1:]
 settings = dict(group="g", grace=float(grace), lease=1, max_deliver=2, retry_delay=0.01)
 
 def handler(job):
     if job.value == b"kills":
         os._exit(9)
+    if job.value == b"forks":
+        fork = multiprocessing.get_context("fork")
+        begun = fork.Event()
+        child = fork.Process(target=lambda: (begun.set(), time.sleep(600)))
+        child.start()
+        begun.wait()
+        child.terminate()
+        child.join()
     if job.value == b"waits":
         print("waits", flush=True)
         os.read(0, 1)
@@ -95,6 +103,13 @@ def test_sigterm_gives_the_running_job_its_grace(server, plain, style, finishes)
     assert (queue.done, queue.waiting, queue.workers) == (finishes, 1, ())
     with plain.queue(name, group="g") as jobs:
         assert next(jobs).delivery == 1
+
+
+def test_handler_can_end_its_child_with_sigterm(server, plain):
+    name = filled(plain)
+    plain.publish(name, b"forks")
+    with program("-c", WORKER, server.address, name, "1", "1"):
+        counted(plain, name, done=1)
 
 
 def test_job_that_kills_workers_dies_alone(server, plain):

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import anyio
@@ -129,6 +130,13 @@ def protected(work: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Co
     return run
 
 
+def for_signals(function: Callable[[], object]) -> Callable[[], object]:
+    """Return a function for signal handlers and other threads. It has the running event loop call this one."""
+    loop: Any = _running_loop()
+    is_trio = sniffio.current_async_library() == "trio"
+    return partial(loop.run_sync_soon if is_trio else loop.call_soon_threadsafe, function)
+
+
 def _running_loop() -> object:
     """What is the same object as long as the same event loop runs."""
     if sniffio.current_async_library() == "trio":
@@ -151,4 +159,4 @@ def _start(work: Callable[[], Coroutine[Any, Any, None]]) -> object:
     return asyncio.ensure_future(work())
 
 
-__all__ = ["Background", "Job", "protected"]
+__all__ = ["Background", "Job", "for_signals", "protected"]

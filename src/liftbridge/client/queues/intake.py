@@ -38,7 +38,7 @@ from liftbridge.client.partition_watch import PartitionWatch
 from liftbridge.client.queues.calls import WorkCall
 from liftbridge.client.queues.credit import PATIENCE, Credit
 from liftbridge.client.queues.holdings import Delivery, Holdings, Result
-from liftbridge.client.queues.leases import Leases
+from liftbridge.client.queues.leases import Leases, look_interval
 from liftbridge.client.routing import Router
 from liftbridge.client.tracing import spans_of
 from liftbridge.client.values import StreamInfo
@@ -49,7 +49,6 @@ logger = logging.getLogger("liftbridge.client")
 
 _SHORT = 0.0005  # seconds of a job whose start is not worth a write
 _TURN = 0.002  # seconds for which short jobs may keep the event loop, and their results stay untold
-_TICK = 0.1
 _LOOK = 0.5  # seconds between two looks for a new leader while one is silent
 _FIRST_ANSWERS = 1.0  # seconds for which a new worker waits for all partitions, if some have answered
 
@@ -101,7 +100,7 @@ class Intake:
         info = await self._router.stream(self.opening.stream)
         self._created = info.creation_timestamp
         async with Task(self._router.tasks, lambda: self._run(info)):
-            leases = Leases(self._router, self._calls, self.opening.worker)
+            leases = Leases(self._router, self._calls, self.opening)
             try:
                 await self._first_answers()
                 self._watch.begin(info.name, self._follow)
@@ -314,11 +313,12 @@ class Intake:
             holdings.settling.wake()
 
     async def _tick(self) -> None:
+        pause = look_interval(self.opening)
         while True:
-            await anyio.sleep(_TICK)
+            await anyio.sleep(pause)
             now = monotonic()
             for call in self._calls.values():
-                call.tick(_TICK, now)  # not the time that has passed: a blocked loop reads no answers
+                call.tick(pause, now)  # not the time that has passed: a blocked loop reads no answers
             self._share()
 
     async def _look_for_leaders(self) -> None:

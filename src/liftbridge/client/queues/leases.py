@@ -26,22 +26,27 @@ from liftbridge.proto import queue_pb2
 
 logger = logging.getLogger("liftbridge.client")
 
-_LOOK = 0.1  # seconds between two looks at the calls
 _SILENT = 0.4  # of the time for which a leader keeps the reserve: then the thread takes over
 _PAUSE = 0.25  # of that time, between two extensions
 _TIMEOUT = 1.5  # seconds for an extension at first; a frozen server must not take the time of its successor
 _LONGEST_TIMEOUT = 6.0
 
 
+def look_interval(opening: queue_pb2.Open) -> float:
+    """Seconds between two looks at the calls. A hundred idle workers must not keep a processor busy."""
+    return min(0.25, opening.lease_ms / 16_000)
+
+
 class Leases:
     """The thread of a worker. The event loop adds to `calls` while it runs."""
 
-    def __init__(self, router: Router, calls: Mapping[int, WorkCall], worker: str) -> None:
+    def __init__(self, router: Router, calls: Mapping[int, WorkCall], opening: queue_pb2.Open) -> None:
+        self._interval = look_interval(opening)
         self._router = router
         self._calls = calls
         self._stopping = threading.Event()
         self._extending: set[WorkCall] = set()
-        self._thread = threading.Thread(target=self._run, name=f"leases of {worker}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"leases of {opening.worker}", daemon=True)
         self._thread.start()
 
     async def stop(self) -> None:
@@ -51,7 +56,7 @@ class Leases:
     # In the thread.
 
     def _run(self) -> None:
-        while not self._stopping.wait(_LOOK):
+        while not self._stopping.wait(self._interval):
             if self._neglected():
                 try:
                     anyio.run(self._stand_in, backend="asyncio")
@@ -69,7 +74,7 @@ class Leases:
                 for call in set(neglected) - self._extending:
                     self._extending.add(call)
                     tasks.start_soon(self._keep, router, call)
-                await anyio.sleep(_LOOK)
+                await anyio.sleep(self._interval)
             tasks.cancel_scope.cancel()
 
     async def _keep(self, router: Router, call: WorkCall) -> None:
@@ -95,7 +100,7 @@ class Leases:
                 logger.info("the lease in %s could not be extended: %s", holdings, error)
                 router.forget(opening.stream)
                 timeout = min(timeout * 1.25, _LONGEST_TIMEOUT)
-                await anyio.sleep(_LOOK)
+                await anyio.sleep(self._interval)
             else:
                 await anyio.sleep(holdings.reserve_seconds * _PAUSE)
         self._extending.discard(call)

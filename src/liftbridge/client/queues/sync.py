@@ -27,7 +27,7 @@ from liftbridge.client.queues.intake import Intake
 from liftbridge.client.queues.working import SIGTERM, GraceOver, note_failure, note_grace_over
 from liftbridge.client.sync_loop import EventLoop, Held
 
-_LOOK = 0.05  # seconds in which the caller notices that the threads have to end
+_LOOK = 0.1  # seconds in which the caller notices that the threads have to end
 _NEEDS_ASYNC = "the handler is `async`, and this client cannot run it: use liftbridge.client.connect"
 
 

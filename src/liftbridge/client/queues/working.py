@@ -10,15 +10,16 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import CoroutineType, FrameType
 
 import anyio
 
-from liftbridge.client.background import Background, protected
+from liftbridge.client.background import Background, for_signals, protected
 from liftbridge.client.background import Job as Task
 from liftbridge.client.errors import JobLostError, LiftbridgeError
 from liftbridge.client.queues.holdings import Delivery
@@ -29,8 +30,6 @@ logger = logging.getLogger("liftbridge.client")
 
 Handler = Callable[[Job], Awaitable[object]]
 """Does a job. Returning confirms it, and after an exception it comes again."""
-
-_LOOK = 0.05  # seconds in which a worker that waits notices SIGTERM
 
 
 class GraceOver(BaseException):
@@ -43,6 +42,7 @@ class Sigterm:
     def __init__(self) -> None:
         self.received = False
         self._users = 0
+        self._wakers: list[Callable[[], object]] = []
         self._interrupts = False
 
     @contextmanager
@@ -60,10 +60,14 @@ class Sigterm:
             yield
         finally:
             self._users -= 1
-            if not self._users:
-                self.received = self._interrupts = False
-                if signal.getsignal(signal.SIGTERM) == self._handle:
-                    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            if self._users <= 0:
+                self.restore()
+
+    def restore(self) -> None:
+        """Let SIGTERM end the process again."""
+        self.received, self._interrupts, self._users = False, False, 0
+        if signal.getsignal(signal.SIGTERM) == self._handle:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def interrupt_main(self) -> None:
         """Raise GraceOver in the main thread, which is in `caught`."""
@@ -72,18 +76,30 @@ class Sigterm:
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         self.received = True
+        for wake in self._wakers.copy():
+            with suppress(RuntimeError):  # its event loop has just ended
+                wake()
         if self._interrupts:
             self._interrupts = False
             raise GraceOver
 
     async def wait(self, intake: Intake) -> None:
         """Wait for the signal, and say so: a program with other tasks does not end with its worker."""
-        while not self.received:  # noqa: ASYNC110  # a signal handler must not touch the event loop
-            await anyio.sleep(_LOOK)
+        woken = anyio.Event()
+        wake = for_signals(woken.set)
+        self._wakers.append(wake)
+        try:
+            if not self.received:
+                await woken.wait()
+        finally:
+            self._wakers.remove(wake)
         logger.info("SIGTERM: the worker of stream %r ends after its running jobs", intake.opening.stream)
 
 
 SIGTERM = Sigterm()
+if hasattr(os, "register_at_fork"):
+    # multiprocessing ends the children of a handler with SIGTERM, and waits for that.
+    os.register_at_fork(after_in_child=SIGTERM.restore)
 
 
 def note_failure(job: Delivery, error: BaseException) -> None:
