@@ -175,14 +175,14 @@ def check(
 
 def publish(client: sync.Client, kinds: Sequence[Kind], options: argparse.Namespace) -> None:
     chance = random.Random(options.seed)
-    long = 1.5 * options.lease
+
+    def seconds(kind: Kind) -> float:
+        if kind == Kind.BLOCKS:
+            return 1.5 * options.lease
+        return chance.uniform(0, 2 * options.job_seconds) if chance.random() < options.slow else 0.0
+
     with client.publisher(STREAM, ack_policy=sync.AckPolicy.ALL, partitioner=sync.RoundRobin()) as publisher:
-        publisher.send_batch(
-            value_of(
-                number, kind, long if kind == Kind.BLOCKS else chance.uniform(0, 2 * options.job_seconds)
-            )
-            for number, kind in enumerate(kinds)
-        )
+        publisher.send_batch(value_of(number, kind, seconds(kind)) for number, kind in enumerate(kinds))
 
 
 def wait_for_the_end(client: sync.Client, ended: threading.Event) -> None:
@@ -259,7 +259,8 @@ def parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--jobs", type=common.positive, default=200_000, help="(200000)")
     add("--workers", type=common.positive, default=100, help="(100)")
-    add("--job-seconds", type=float, default=0.002, help="average time of a job (0.002)")
+    add("--job-seconds", type=float, default=0.05, help="average time of a slow job (0.05)")
+    add("--slow", type=float, default=0.02, help="share of the slow jobs; others take no time (0.02)")
     add("--lease", type=float, default=10.0, help="of the workers in seconds (10)")
     add(
         "--pause", type=float, default=20.0, help="longest time between two faults of servers in seconds (20)"

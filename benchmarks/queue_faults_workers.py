@@ -92,7 +92,8 @@ class Worker:
     def _handle(self, job: sync.Job) -> bool:
         """Do a job. Returns whether it is good; otherwise it has its result."""
         kind, seconds = self._begin(job)
-        time.sleep(seconds)
+        if seconds:
+            time.sleep(seconds)
         self._note(Event.ENDED, job)
         if kind >= Kind.FAILS:
             (job.retry if kind == Kind.FAILS else job.reject)("bad")
@@ -102,7 +103,7 @@ class Worker:
         kind, seconds = self._begin(job)
         if kind == Kind.BLOCKS:
             time.sleep(seconds)  # noqa: ASYNC251
-        else:
+        elif seconds:
             await anyio.sleep(seconds)
         self._note(Event.ENDED, job)
         if kind >= Kind.FAILS:

@@ -31,7 +31,7 @@ def test_systems_are_compared(tmp_path):
 
 def test_workers_do_each_job_under_faults(tmp_path):
     # With this seed, the first fault of the servers is a kill.
-    small = ["--jobs", 600, "--workers", 6, "--job-seconds", 0.01, "--lease", 2]
+    small = ["--jobs", 600, "--workers", 6, "--job-seconds", 0.01, "--slow", 1, "--lease", 2]
     faults = ["--server-faults", 1, "--pause", 1, "--seed", 1]
     table = printed("queue_faults.py", *small, *faults, folder=tmp_path)
     assert "| good jobs done | 598 |" in table

@@ -131,7 +131,7 @@ def protected(work: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Co
 
 
 def for_signals(function: Callable[[], object]) -> Callable[[], object]:
-    """Return a function for signal handlers and other threads. It has the running event loop call this one."""
+    """Return a function for signal handlers. It has the running event loop call this one."""
     loop: Any = _running_loop()
     is_trio = sniffio.current_async_library() == "trio"
     return partial(loop.run_sync_soon if is_trio else loop.call_soon_threadsafe, function)

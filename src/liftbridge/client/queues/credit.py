@@ -17,7 +17,7 @@ from collections import deque
 
 from liftbridge.client.queues.holdings import Holdings
 
-PATIENCE = 0.02  # seconds without a job after which a partition counts as empty
+_PATIENCE = 0.02  # seconds without a job, beyond the round trip, after which a partition counts as empty
 _AHEAD = 0.05  # seconds of work in the reserve
 _STALLED = 0.2  # seconds that jobs may wait in a reserve which is too large, or behind running jobs
 _TOLERANCE = 4  # times the wanted reserve that a worker keeps, as the durations of jobs vary
@@ -32,6 +32,7 @@ class Credit:
         partitions: the next one that gets credit is the first.
         duration: the usual seconds of a job.
         size: the usual bytes of a job.
+        patience: seconds after which a partition that was asked and sends nothing counts as empty.
         started_at: when the last job was started.
     """
 
@@ -40,6 +41,7 @@ class Credit:
         self.partitions: deque[Holdings] = deque()
         self.duration = math.inf
         self.size = 1.0
+        self.patience = _PATIENCE
         self.started_at = -math.inf
 
     def note_duration(self, seconds: float) -> None:
@@ -47,21 +49,26 @@ class Credit:
         usual = self.duration
         self.duration = seconds if usual == math.inf else usual + (seconds - usual) / 8
 
+    def note_round_trip(self, seconds: float) -> None:
+        """An answer has taken so long. To ask all partitions would make a slow server slower still."""
+        self.patience += (_PATIENCE + 2 * min(seconds, _STALLED) - self.patience) / 4
+
     def share(self, waiting: int, now: float, *, starving: bool = False) -> None:
         """Ask for jobs or give some back.
 
         Args:
             waiting: how many tasks wait for a job.
-            starving: they have waited for `PATIENCE`, so all partitions are asked.
+            starving: they have waited for `patience`, so all partitions are asked.
         """
         usable = [each for each in self.partitions if now < each.valid_until]
         reserved = sum([len(each.reserve) for each in usable])
         ahead = self._ahead(waiting, now)
         if reserved > waiting + _TOLERANCE * ahead:
-            self._give_back(usable, reserved - waiting - ahead, now if ahead else math.inf)
+            slow = not ahead and max(self.duration, now - self.started_at) > _STALLED
+            self._give_back(usable, reserved - waiting - ahead, math.inf if slow else now)
             return
         usable = [each for each in usable if len(each.started) < _MOST_STARTED]
-        busy = [each for each in usable if not each.offer or now < each.active_at + PATIENCE]
+        busy = [each for each in usable if not each.offer or now < each.active_at + self.patience]
         wanted = waiting + ahead - reserved - sum([each.offer for each in busy])
         # Small changes of a large reserve are not worth a request.
         if busy and wanted > ahead // _TOLERANCE:

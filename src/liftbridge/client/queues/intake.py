@@ -36,7 +36,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.partition_watch import PartitionWatch
 from liftbridge.client.queues.calls import WorkCall
-from liftbridge.client.queues.credit import PATIENCE, Credit
+from liftbridge.client.queues.credit import Credit
 from liftbridge.client.queues.holdings import Delivery, Holdings, Result
 from liftbridge.client.queues.leases import Leases, look_interval
 from liftbridge.client.routing import Router
@@ -206,7 +206,7 @@ class Intake:
         try:
             self._share()
             if len(self._sleepers) == 1 and not all(each.offer for each in self.credit.partitions):
-                with anyio.move_on_after(PATIENCE):
+                with anyio.move_on_after(self.credit.patience):
                     await woken.wait()
                 if not woken.is_set():
                     self._share()  # the partitions that were asked may be empty
@@ -243,7 +243,7 @@ class Intake:
     def _share(self) -> None:
         now = monotonic()
         if not self.stopped:
-            starving = bool(self._sleepers) and now >= self._hungry_since + PATIENCE
+            starving = bool(self._sleepers) and now >= self._hungry_since + self.credit.patience
             self.credit.share(self._waiting, now, starving=starving)
             return
         for holdings in self.credit.partitions:
@@ -258,6 +258,8 @@ class Intake:
                 logger.warning("%s", _lost(job))
         if arrived := len(response.jobs):
             self.credit.size = size / arrived
+        elif was_usable:  # jobs may come long after the last request
+            self.credit.note_round_trip(now - holdings.heard_at)
         if holdings.reserve:
             if holdings not in self._ready:
                 self._ready.append(holdings)
