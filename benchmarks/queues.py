@@ -1,6 +1,6 @@
 """Work queues beside a pull consumer of JetStream and a consumer group of Redis Streams, all taking turns.
 
-    python benchmarks/queues.py [--sync both] [--jobs 100000] [--workers 2] [--rate 200] [--repeat 3]
+    python benchmarks/queues.py [--sync both] [--jobs 50000] [--workers 2] [--rate 200] [--repeat 3]
 
 Each system has one server. Redis needs `redis-server` and `pip install redis hiredis`. queues_clients.py has
 the workers: Python processes whose handlers do nothing.
@@ -69,7 +69,11 @@ class Target:
 @contextmanager
 def liftbridge(directory: Path, sync: str) -> Iterator[list[Target]]:
     with Server(directory, {"cursors.stream.partitions": 1, "streams.sync.policy": sync}) as server:
-        yield [Target("Liftbridge", clients.Liftbridge, server.address, (server.pid, server.nats_pid))]
+        pids = server.pid, server.nats_pid
+        yield [
+            Target("Liftbridge, `publish`", clients.Liftbridge, server.address, pids),
+            Target("Liftbridge, `publisher`", clients.LiftbridgePublisher, server.address, pids),
+        ]
 
 
 @contextmanager
@@ -223,7 +227,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--system", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="(all)")
-    add("--jobs", type=common.positive, default=100_000, help="that wait in a run (100000)")
+    add("--jobs", type=common.positive, default=50_000, help="that wait in a run (50000)")
     add("--workers", type=common.positive, default=2, help="processes that do them (2)")
     add("--size", type=common.positive, default=256, help="bytes in a job (256)")
     add("--rate", type=common.positive, default=200, help="jobs per second for the latency (200)")

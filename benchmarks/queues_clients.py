@@ -54,6 +54,21 @@ class Liftbridge:
         await self._client.work(name, handler, group=GROUP, reserve=AHEAD)
 
 
+class LiftbridgePublisher(Liftbridge):
+    """The same workers. Jobs go through a publisher that stays open, instead of a call for each."""
+
+    async def connect(self, address: str, stack: AsyncExitStack) -> None:
+        await super().connect(address, stack)
+        self._stack = stack
+
+    async def create(self, name: str) -> None:
+        await super().create(name)
+        self._publisher = await self._stack.enter_async_context(self._client.publisher(name))
+
+    async def publish(self, name: str, value: bytes) -> None:
+        await (await self._publisher.send(value))
+
+
 class JetStream:
     """A durable pull consumer of nats-py. It sends an ack for each job, and waits for no answer."""
 

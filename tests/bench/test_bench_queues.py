@@ -25,7 +25,7 @@ def test_systems_are_compared(tmp_path):
     systems = ["liftbridge", "jetstream", *["redis"] * redis]
     small = ["--jobs", 200, "--workers", 1, "--seconds", 0.05, "--repeat", 1, "--sync", "never"]
     table = printed("queues.py", "--system", *systems, *small, folder=tmp_path)
-    assert table.count("| never |") == 2 + 2 * redis
+    assert table.count("| never |") == 3 + 2 * redis
     assert list(tmp_path.iterdir()) == []
 
 
