@@ -1,11 +1,12 @@
 """Work queues beside a pull consumer of JetStream and a consumer group of Redis Streams, all taking turns.
 
-    python benchmarks/queues.py [--sync both] [--jobs 50000] [--workers 2] [--rate 200] [--repeat 3]
+    python benchmarks/queues.py [--sync both] [--jobs 100000] [--workers 2] [--rate 200] [--repeat 3]
 
 Each system has one server. Redis needs `redis-server` and `pip install redis hiredis`. queues_clients.py has
 the workers: Python processes whose handlers do nothing.
 
 Rate: workers do the jobs that wait in a stream. The time ends when the server says that all are confirmed.
+JetStream gets a tenth of the jobs, and Redis with an XACK for each a fiftieth.
 Latency: from before the publishing of a job to its handler, at `--rate` jobs per second, with one worker.
 
 With `--sync always`, all three sync the disk before they acknowledge a publish (JetStream: `sync_interval:
@@ -58,12 +59,13 @@ Figures = dict[str, float]
 
 @dataclass(frozen=True)
 class Target:
-    """A running server, and one way to use it."""
+    """A running server, and one way to use it. A slow one gets only a `share` of the jobs."""
 
     name: str
     client: type[clients.Client]
     address: str
     pids: Sequence[int]
+    share: float = 1.0
 
 
 @contextmanager
@@ -82,7 +84,7 @@ def jetstream(directory: Path, sync: str) -> Iterator[list[Target]]:
     config = f"jetstream: {{store_dir: {json.dumps(str(directory))}, sync_interval: {interval}}}"
     with Nats(directory, config) as server:
         assert server.process is not None
-        yield [Target("JetStream", clients.JetStream, server.url, (server.process.pid,))]
+        yield [Target("JetStream", clients.JetStream, server.url, (server.process.pid,), 0.1)]
 
 
 @contextmanager
@@ -100,7 +102,7 @@ def redis(directory: Path, sync: str) -> Iterator[list[Target]]:
             until(lambda: _listens(port))
             address = f"redis://127.0.0.1:{port}"
             yield [
-                Target("Redis, XACK per job", clients.RedisEach, address, (server.pid,)),
+                Target("Redis, XACK per job", clients.RedisEach, address, (server.pid,), 0.02),
                 Target("Redis, XACK per read", clients.Redis, address, (server.pid,)),
             ]
         finally:
@@ -160,7 +162,7 @@ async def new_stream(target: Target) -> AsyncIterator[tuple[clients.Client, str]
 
 async def rate(target: Target, options: argparse.Namespace) -> Figures:
     """Have workers do the jobs that wait."""
-    jobs = options.jobs
+    jobs = max(1, round(options.jobs * target.share))
     async with new_stream(target) as (client, stream):
         for first in range(0, jobs, clients.CHUNK):
             await client.fill(stream, [bytes(options.size)] * min(clients.CHUNK, jobs - first))
@@ -227,7 +229,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--system", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="(all)")
-    add("--jobs", type=common.positive, default=50_000, help="that wait in a run (50000)")
+    add("--jobs", type=common.positive, default=100_000, help="that wait in a run (100000)")
     add("--workers", type=common.positive, default=2, help="processes that do them (2)")
     add("--size", type=common.positive, default=256, help="bytes in a job (256)")
     add("--rate", type=common.positive, default=200, help="jobs per second for the latency (200)")
