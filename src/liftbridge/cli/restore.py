@@ -451,6 +451,7 @@ class Restore:
             messages,
             next_offset=next_offset,
             restore_id=stream.restore_id,
+            created=stream.created,
             timeout=self._patience,
         )
 

@@ -91,6 +91,7 @@ class BackupCalls(OperatorCalls):
         *,
         next_offset: int = 0,
         restore_id: bytes = b"",
+        created: int = 0,
         timeout: float | None = None,
     ) -> int:
         """Store messages at their offsets, and wait until they are committed. This may be repeated.
@@ -101,6 +102,7 @@ class BackupCalls(OperatorCalls):
             messages: encoded `Message`s in the order of their offsets.
             next_offset: where the partition continues behind them, if not behind the last one.
             restore_id: what `begin_restore` got.
+            created: the `creation_timestamp` of the stream after that. Older servers ignore the id there.
 
         Returns:
             The next offset of the partition.
@@ -111,6 +113,7 @@ class BackupCalls(OperatorCalls):
             messages=messages,
             next_offset=next_offset,
             restore_id=restore_id,
+            created=created,
         )
         raw = await self._router.call_leader(
             f"{SERVICE}RestoreMessages",

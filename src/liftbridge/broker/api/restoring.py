@@ -189,7 +189,7 @@ class Restoring:
         """
         messages = _messages_of(request.messages)
         partition = await self._leading(request.stream, request.partition)
-        if request.restore_id and partition.stream.stream_id not in stream_ids(request.restore_id):
+        if request.restore_id and not _is_of_restore(partition.stream, request):
             text = f"another restore of stream {shown(request.stream)} has begun, and this one cannot go on"
             raise rpc_error(StatusCode.ABORTED, text)
         data = partition.data
@@ -247,6 +247,14 @@ def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
     if len(restore_id) != 16:
         raise invalid(f"the id of a restore has 16 bytes, not {len(restore_id)}")
     return [uuid.uuid5(uuid.UUID(bytes=restore_id), str(attempt)) for attempt in range(ATTEMPTS)]
+
+
+def _is_of_restore(stream: Stream, request: cluster_pb2.RestoreMessagesRequest) -> bool:
+    """Whether the restore of a request has created this stream. Older servers give it a random UUID."""
+    is_random = stream.stream_id.version == 4
+    return stream.stream_id in stream_ids(request.restore_id) or (
+        is_random and stream.creation_ns == request.created
+    )
 
 
 def is_unfinished(stream: Stream) -> bool:
