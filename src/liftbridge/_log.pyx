@@ -114,26 +114,13 @@ cdef extern from "native/batch.h" nogil:
     int64_t batch_last_expiry(
         const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound)
 
+include "native/filter_rules.pxi"
+
 cdef extern from "native/filter.h" nogil:
     const size_t FILTER_WORK
 
-    ctypedef struct filter_text:
-        uint64_t hash
-        const uint8_t* data
-        size_t length
-        size_t literal
-
-    ctypedef struct filter_list:
-        filter_text* texts
-        size_t count
-
     ctypedef struct record_filter:
-        filter_list keys
-        filter_list subjects
-        filter_list patterns
-        filter_list names
-        filter_list values
-        bint keyless
+        const filter_rules* rules
         bint newest_only
         bint expired_deletes
         bint tombstone_deletes
@@ -143,7 +130,6 @@ cdef extern from "native/filter.h" nogil:
         int64_t oldest
         int64_t newest
 
-    void filter_sort(filter_list* texts)
     int64_t record_timestamp(const record_ref* ref)
 
 cdef extern from "native/segment.h" nogil:
@@ -1250,7 +1236,7 @@ cdef class Segment:
         w.now = now
         if only is not None:
             only.reset()
-            w.filter = &only.rules
+            w.filter = &only.state
         memset(&found, 0, sizeof(found))
         try:
             with nogil:
@@ -1383,7 +1369,7 @@ cdef class Segment:
         memset(&found, 0, sizeof(found))
         try:
             if only is not None:
-                w.filter = &only.rules
+                w.filter = &only.state
                 first = self._affordable(&w, first, last, soft * FILTER_WORK)
             while True:
                 if only is not None:
@@ -1606,4 +1592,5 @@ cdef class Segment:
 include "native/log_compact.pxi"
 include "native/log_digest.pxi"
 include "native/log_original.pxi"
+include "native/log_summary.pxi"
 include "native/log_sync.pxi"

@@ -1,6 +1,6 @@
 """Types of the C core for tables. `_table.pyx` documents the functions."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, Protocol
 
 from typing_extensions import Buffer
@@ -22,17 +22,20 @@ class Span:
 
 def frames_of_backup(encoded: Buffer) -> bytes: ...
 
+class FilterRules:
+    def __init__(
+        self,
+        subjects: Sequence[bytes] = (),
+        keys: Sequence[bytes] = (),
+        headers: Sequence[tuple[bytes, bytes | None]] = (),
+    ) -> None: ...
+
 class Rows:
     full: Final[bool]
     no_objects: Final[tuple[int, int, int]]
     other_fields: Final[tuple[int, int, int]]
     def __init__(
-        self,
-        columns: Sequence[Column],
-        subjects: Iterable[bytes] | None = None,
-        keys: Iterable[bytes] | None = None,
-        headers: Iterable[tuple[bytes, bytes | None]] = (),
-        batch_bytes: int = ...,
+        self, columns: Sequence[Column], only: FilterRules | None = None, batch_bytes: int = ...
     ) -> None: ...
     def __len__(self) -> int: ...
     def add(self, partition: int, frames: Buffer) -> int: ...

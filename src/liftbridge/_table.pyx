@@ -22,6 +22,8 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, UINT32_MAX, int32_t, int64_t, uin
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy, memset, strdup
 
+include "native/filter_rules.pxi"
+
 cdef extern from "native/table_rows.h" nogil:
     ctypedef bint cbool "bool"
 
@@ -51,16 +53,7 @@ cdef extern from "native/table_rows.h" nogil:
     ctypedef struct message:
         int64_t offset, timestamp
         slice_t value
-        cbool is_report
-
-    ctypedef struct header:
-        slice_t name, value
-
-    ctypedef struct message_filter:
-        slice_t* subjects
-        slice_t* keys
-        header* headers
-        size_t subject_count, key_count, header_count
+        uint64_t skipped
 
     ctypedef struct tally:
         int64_t count, partition, offset
@@ -79,7 +72,7 @@ cdef extern from "native/table_rows.h" nogil:
 
     ctypedef struct table_rows:
         column root
-        message_filter filter
+        const filter_rules* filter
         cbool reads_headers, reads_fields, failed
         size_t size
         int32_t partition
@@ -105,6 +98,7 @@ cdef extern from "native/table_rows.h" nogil:
     bint proto_next(slice_t*, proto_field*)
     int frame_next(slice_t*, size_t, slice_t*)
     bint message_read(slice_t, message*)
+    bint message_read_place(slice_t, message*)
     void column_free(column*)
     bint column_export_schema(const column*, ArrowSchema*)
     bint column_export(column*, ArrowArray*)
@@ -154,16 +148,15 @@ cdef class Rows:
 
     Arguments:
         columns: `Column`s of client/table_columns.py.
-        subjects, keys: a message needs one of them; None lets all pass. Subjects may have wildcards.
-        headers: names and values that a message needs; a value of None stands for any.
+        only: the filter for messages; None lets all pass.
         batch_bytes: the columns are full at about this size.
     """
 
     cdef table_rows table
-    cdef list kept  # the bytes that `table` points to
+    cdef list kept  # the objects that `table` points to
     cdef size_t batch_bytes
 
-    def __cinit__(self, columns, subjects=None, keys=None, headers=(), size_t batch_bytes=8 << 20):
+    def __cinit__(self, columns, FilterRules only=None, size_t batch_bytes=8 << 20):
         self.kept = []
         self.batch_bytes = max(batch_bytes, 1)
         self.table.headers.failed = self.table.scratch.failed = &self.table.failed
@@ -172,37 +165,18 @@ cdef class Rows:
             self._declare(&self.table.root.children[i], columns[i])
             self.table.reads_headers |= self.table.root.children[i].source == FROM_HEADERS
             self.table.reads_fields |= self.table.root.children[i].source == FROM_FIELD
-        self._set_filter(None if subjects is None else list(subjects), None if keys is None else sorted(keys),
-                         list(headers))
+        if only is not None:
+            self.kept.append(only)
+            self.table.filter = &only.rules
 
     def __dealloc__(self):
         column_free(&self.table.root)
         free(self.table.headers.data)
         free(self.table.scratch.data)
-        free(self.table.filter.subjects)
-        free(self.table.filter.keys)
-        free(self.table.filter.headers)
 
     cdef slice_t _keep(self, bytes data) except *:
-        if data is None:
-            return slice_t(NULL, 0)
         self.kept.append(data)
         return slice_t(<const uint8_t*>PyBytes_AS_STRING(data), len(data))
-
-    cdef _set_filter(self, list subjects, list keys, list headers):
-        cdef message_filter* wanted = &self.table.filter
-        if subjects is not None:
-            wanted.subjects, wanted.subject_count = <slice_t*>_zeros(len(subjects), sizeof(slice_t)), len(subjects)
-        if keys is not None:
-            wanted.keys, wanted.key_count = <slice_t*>_zeros(len(keys), sizeof(slice_t)), len(keys)
-        wanted.headers, wanted.header_count = <header*>_zeros(len(headers), sizeof(header)), len(headers)
-        for i in range(wanted.subject_count):
-            wanted.subjects[i] = self._keep(subjects[i])
-        for i in range(wanted.key_count):
-            wanted.keys[i] = self._keep(keys[i])
-        for i in range(wanted.header_count):
-            name, value = headers[i]
-            wanted.headers[i] = header(self._keep(name), self._keep(value))
 
     cdef _prepare(self, column* c, str name, column_kind kind, size_t children, bint nullable):
         c.name, c.kind, c.nullable = <const char*>self._keep(name.encode()).at, kind, nullable

@@ -16,7 +16,9 @@ from harness import Server
 import liftbridge.client as lc
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "client.md"
-BLOCKS = re.findall(r"^```python\n(.*?)^```", DOCUMENT.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
+# The way to a chart is one program, which tests/tables/test_tables_docs.py runs.
+TEXT = re.sub(r"(?s)\n## From a stream to a chart\n.*?(?=\n## )", "", DOCUMENT.read_text(encoding="utf-8"))
+BLOCKS = re.findall(r"^```python\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 # The first line of a whole file names it.
 FILES = {block.split()[1]: block for block in BLOCKS if re.match(r"# \w+\.py\n", block)}
 EXAMPLES = [block for block in BLOCKS if block not in FILES.values()]

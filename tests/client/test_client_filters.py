@@ -14,6 +14,7 @@ from calls import fresh, until
 from client_support import both_backends, run, take
 from harness import Server
 from servers import Servers
+from table_support import offsets
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -73,6 +74,10 @@ def test_filters_agree_with_the_model(server, settings):
             expected = [message for message in everything[low : high + 1] if model.passes(message)]
             assert read(client, name, start=low, stop=high, **asdict(model)) == expected, model
             assert read(client, name, start=high, stop=low, reverse=True, **asdict(model)) == expected[::-1]
+        for _ in range(10):
+            model = filter_model.model(rng, name)
+            expected = [message.offset for message in everything[5:141] if model.passes(message)]
+            assert offsets(client.table(name, start=5, stop=140, **asdict(model))) == expected, model
 
 
 def test_progress_moves_over_messages_that_are_left_out(server):

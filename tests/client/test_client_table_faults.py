@@ -123,6 +123,21 @@ def test_rows_that_are_gone_before_a_query_are_counted(client):
     assert offsets(client.table(name)) == []
 
 
+def test_the_server_sends_only_what_passes(server, client):
+    """The client would refuse the other messages, because they are too large for it."""
+    name = filled(client, [bytes(100_000), lc.Outgoing(b"small", b"k"), bytes(100_000)])
+    with sync.connect(server.address, options=lc.Options(max_message_bytes=50_000)) as limited:
+        table = limited.table(name, start=0, keys=[b"k"])
+    assert (offsets(table), table.missing) == ([1], 0)
+
+
+def test_a_filter_adds_nothing_to_the_rows_that_are_gone(client):
+    name = filled(client, [lc.Outgoing(b"v", bytes([key])) for key in b"xkxxkxkx"])
+    table = client.table(name, keys=[b"k"])
+    client.cluster.purge_stream(name, before_offset=3)
+    assert (offsets(table), table.missing) == ([4, 6], 3)
+
+
 def test_table_ends_although_its_last_messages_have_expired(client):
     name = filled(client, [b"stays", lc.Outgoing(b"expires", headers={"Nats-TTL": b"1"})])
     table = client.table(name)

@@ -18,8 +18,9 @@ from log_helpers import (
 )
 
 from liftbridge._log import RecordFilter
-from liftbridge.log import BatchBuilder, CorruptBatchError, Keyring, Log, LogOptions
+from liftbridge.log import BatchBuilder, CorruptBatchError, Keyring, Log, LogOptions, summaries
 from liftbridge.log.encryption_keys import MasterKey
+from liftbridge.log.search import Search
 
 KEYRING = Keyring(MasterKey.of(b"sixteen bytes ok", "key"))
 NEVER = 2**62
@@ -35,13 +36,11 @@ def compiled(model):
 
 def reads(log, only, low, high, max_bytes=262144, *, reverse=False):
     """The messages of each read from `low` to `high`, both included."""
-    offset = high if reverse else low
+    offset, search = high if reverse else low, Search(only)
     while low <= offset <= high:
         only.reset()
-        if reverse:
-            frames, offset = log.reader.read_frames_reverse(offset, low, PREFIX, max_bytes, only=only)
-        else:
-            frames, offset = log.reader.read_frames(offset, high + 1, PREFIX, max_bytes, only=only)
+        bound = low if reverse else high + 1
+        frames, offset = search.read(log.reader, offset, bound, PREFIX, max_bytes, reverse=reverse)
         found = list(messages(frames))
         assert only.passed == len(found)
         yield found
@@ -82,9 +81,13 @@ def random_log(directory, rng):
     return log
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(36))
 @pytest.mark.usefixtures("unsynced")
-def test_filters_agree_with_the_model(tmp_path, seed):
+def test_filters_agree_with_the_model(tmp_path, monkeypatch, seed):
+    """Two thirds of these small logs get summaries, of chunks that are small, too."""
+    if seed % 3:
+        monkeypatch.setattr(summaries, "CHUNK_BYTES", 4096 * (seed % 3))
+        monkeypatch.setattr(summaries, "SMALLEST_CHUNK_BYTES", 0)
     rng = random.Random(seed)
     log = random_log(tmp_path, rng)
     everything = read_all(log)
@@ -100,6 +103,7 @@ def test_filters_agree_with_the_model(tmp_path, seed):
         assert chosen(log, compiled(model), low, high, size, reverse=True) == expected[::-1], model
         passed += len(expected)
     assert passed
+    assert any(tmp_path.glob("*.summary")) or not seed % 3
     log.close()
 
 
@@ -157,7 +161,8 @@ def test_a_read_that_finds_nothing_is_short(tmp_path, compression, reverse):
     log = open_log(tmp_path, compression=compression)
     for first in range(0, 10_000, 100):
         log.writer.append(numbered(first, 100, size=1000))
-    assert len(list(reads(log, RecordFilter(keys=[b"none"]), 0, 9999, reverse=reverse))) >= 8
+    only = RecordFilter(headers=[(b"none", None)])
+    assert len(list(reads(log, only, 0, 9999, reverse=reverse))) >= 8
     log.close()
 
 

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from liftbridge._table import Rows, Span, frames_of_backup, stream_capsule
+from liftbridge._table import FilterRules, Rows, Span, frames_of_backup, stream_capsule
 from liftbridge.client.table_columns import Column, columns_of, of_schema
 from liftbridge.client.table_inference import Shape
 from liftbridge.client.values import nanoseconds_of
@@ -26,7 +26,6 @@ from liftbridge.metadata.recorded_subjects import matches
 from liftbridge.proto import api_pb2, backup_pb2
 
 seeded = settings(derandomize=True, deadline=None, max_examples=150)
-REPORT = b"\xe8\x3e\x01"  # field 1005 with the value 1
 
 
 class Scan:
@@ -104,8 +103,8 @@ def text_or_none(data):
 @seeded
 @given(
     st.lists(st.lists(messages, min_size=1, max_size=2), max_size=12),
-    st.none() | st.lists(patterns, max_size=3),
-    st.none() | st.lists(short, max_size=4),
+    st.none() | st.lists(patterns, min_size=1, max_size=3),
+    st.none() | st.lists(short, min_size=1, max_size=4),
     st.just({}) | st.dictionaries(words, st.none() | short, max_size=2),
     st.integers(1, 2000),
 )
@@ -121,13 +120,9 @@ def test_columns_and_filters_agree_with_protobuf(merged, subjects, keys, headers
             name in each.headers and value in (None, each.headers[name]) for name, value in headers.items()
         )
     ]
-    rows = Rows(
-        columns_of("bytes", "bytes", None, None, flat=False),
-        subjects and [each.encode() for each in subjects],
-        keys,
-        [(name.encode(), value) for name, value in headers.items()],
-        batch_bytes,
-    )
+    wanted = [(name.encode(), value) for name, value in headers.items()]
+    only = FilterRules([each.encode() for each in subjects or ()], keys or (), wanted)
+    rows = Rows(columns_of("bytes", "bytes", None, None, flat=False), only, batch_bytes)
     frames = b"".join(map(message_frame, encoded))
     found = table_of(rows, frames)
     found = found.set_column(2, "timestamp", found["timestamp"].cast(pa.int64()))
@@ -483,8 +478,10 @@ def test_ctrl_c_in_a_scan_is_raised_after_its_reader_has_returned():
 def test_span_takes_its_range_from_pieces_of_any_size(steps, bounds, size):
     first, last, since, until = bounds
     stored = [sum(steps[: place + 1]) for place in range(len(steps))]
-    report = message_frame(b"\x08\x63" + REPORT)
-    data = b"".join(frame(offset=each, timestamp=each) + report for each in stored)
+    data = b"".join(
+        frame(offset=each, timestamp=each) + message_frame(b"") + frame(offset=each, skipped=1)
+        for each in stored
+    )
     span, received, taken = Span(first, last, since, until), bytearray(), b""
     for place in range(0, len(data), size):
         received += data[place : place + size]
@@ -504,6 +501,18 @@ def test_span_reports_gaps_within_its_range():
     span, message = Span(2, 20), frame(offset=5, timestamp=1)
     frames, _, gaps = span.take(gap(1) + gap(5) + message + gap(50))
     assert (frames, gaps, span.done) == (message, [range(2, 5), range(6, 21)], True)
+
+
+def test_span_moves_with_the_reports_of_a_filter():
+    def report(offset):
+        return message_frame(b"") + frame(offset=offset, timestamp=9, skipped=1)
+
+    span, message = Span(0, 20), frame(offset=7, timestamp=1)
+    frames, _, gaps = span.take(report(0) + report(4) + message + report(11))
+    assert (frames, gaps, span.next_offset) == (message, [], 12)
+    assert span.take(message_frame(b"") + frame(offset=15))[2] == [range(12, 15)]
+    span.take(report(2**63 - 1))
+    assert span.done
 
 
 def test_span_refuses_a_long_message_by_its_prefix():

@@ -1,4 +1,4 @@
-"""docs/tables.md runs as it is written, and prints what it shows."""
+"""The way to a chart in docs/client.md, and then docs/tables.md, run as written and print what they show."""
 
 import re
 import subprocess
@@ -7,10 +7,12 @@ from pathlib import Path
 
 from harness import Server
 
-PAGE = Path(__file__).parents[2] / "docs" / "tables.md"
-BLOCKS = re.findall(
-    r"^```(python|console)\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
+CLIENT, TABLES = (
+    (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")
+    for name in ("client.md", "tables.md")
 )
+CHART = CLIENT.partition("\n## From a stream to a chart\n")[2].partition("\n## ")[0]
+BLOCKS = re.findall(r"^```(python|console)\n(.*?)^```", CHART + TABLES, re.MULTILINE | re.DOTALL)
 SHELL = """
 import shlex, subprocess, sys
 def shell(line):

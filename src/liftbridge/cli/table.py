@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from liftbridge.bench.progress import ProgressBar
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.messages import add_header_filter
+from liftbridge.cli.messages import add_header_filter, headers_of
 from liftbridge.cli.output import Output, counted, plain
 from liftbridge.cli.session import Parser, add_connection, completes, ending, run
 from liftbridge.cli.values import argument, check_text, raw_bytes, start_position, stop_position, whole
@@ -169,11 +169,9 @@ def _arguments(options: argparse.Namespace) -> dict[str, Any]:
     """Those of `Client.table`."""
     flat = options.format == "csv"
     form = "text" if flat else "bytes"
-    headers: dict[str, bytes | None] = {}
-    for name, sign, text in (each.partition("=") for each in options.header):
-        if sign and headers.get(name) not in (None, raw_bytes(text)):
-            raise CommandError(f"--header {name}: no message has two values for it; give one", Exit.USAGE)
-        headers[name] = raw_bytes(text) if sign else headers.get(name)
+    headers = headers_of(options)
+    if headers is None:
+        raise CommandError("--header has two values for one name, and no message has; give one", Exit.USAGE)
     return {
         "partitions": options.partition,
         "start": options.start,

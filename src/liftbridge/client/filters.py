@@ -1,7 +1,8 @@
 """The filter of a subscription: which subjects, keys and headers a message must have.
 
-Servers check stored messages with the same rules in C (`native/filter.h`). The check here is for servers
-that have no filters. Servers validate requests with this class, so both sides have the same limits.
+Servers and tables check messages with the same rules in C (`native/filter_rules.h`). The check here is for
+subscriptions to servers that have no filters. Servers validate requests with this class, so both sides have
+the same limits.
 
 Invariant: a `Filter` is valid and within the limits.
 
@@ -66,6 +67,8 @@ class Filter:
         headers: Mapping[str, bytes | None] | None = None,
     ) -> Filter:
         """Make a filter of the arguments of `Client.subscribe`. Raises TypeError, ValueError."""
+        if headers is not None and not isinstance(headers, Mapping):
+            raise TypeError(f'headers maps names to values, as {{"region": b"eu"}}, not {headers!r}')
         for name, value in (headers or {}).items():
             if not isinstance(name, str) or not isinstance(value, (bytes, type(None))):
                 raise TypeError(
@@ -99,6 +102,11 @@ class Filter:
                 request.headerNames.append(name)
             else:
                 request.headers[name] = value
+
+    def encoded(self) -> tuple[list[bytes], list[bytes], list[tuple[bytes, bytes | None]]]:
+        """The subjects, keys and headers, as the C cores take them."""
+        headers = [(name.encode(), value) for name, value in self.headers]
+        return [subject.encode() for subject in self.subjects], list(self.keys), headers
 
     def passes(self, message: Message) -> bool:
         """Whether a message passes."""

@@ -1,6 +1,6 @@
 """Finds the newest message that passes a filter: `Client.latest`.
 
-There is no index of keys, so each partition is read from its end with the filter. A key may be in any
+Each partition is read from its end with the filter; the server skips what it can. A key may be in any
 partition, because publishers choose them. The search of a partition ends at its first message that passes,
 or when it has come to older messages than the best one so far.
 

@@ -24,7 +24,7 @@ from collections.abc import Callable, Container, Generator, Mapping, Sequence
 from contextlib import closing
 from typing import NamedTuple, Protocol
 
-from liftbridge._table import Rows, close_streams, stream_capsule
+from liftbridge._table import FilterRules, Rows, close_streams, stream_capsule
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.table_columns import Column, columns_of
 from liftbridge.client.table_inference import Shape
@@ -116,10 +116,9 @@ class Table:
         return f"<table of stream {self._query.stream!r}: {', '.join(self.columns)}>"
 
     def _rows(self, columns: Sequence[Column]) -> Rows:
-        query = self._query
-        subjects = None if query.subjects is None else [subject.encode() for subject in query.subjects]
-        headers = [(name.encode(), value) for name, value in query.headers.items()]
-        return Rows(columns, subjects, query.keys, headers, BATCH_BYTES)
+        """The rows check the filter themselves, because files and older servers send all messages."""
+        wanted = self._query.filter
+        return Rows(columns, FilterRules(*wanted.encoded()) if wanted else None, BATCH_BYTES)
 
     def _infer(self, check: Callable[[], None]) -> Column:
         """Look at the first rows, and at some of each partition, because those often differ."""

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Literal, TypeVar
 
 from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.filters import Filter
 from liftbridge.client.subscription import OnGap
 from liftbridge.client.table_columns import Column, of_schema
 from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
@@ -39,9 +40,7 @@ class Query:
     last: int
     since: int
     until: int
-    subjects: tuple[str, ...] | None
-    keys: tuple[bytes, ...] | None
-    headers: Mapping[str, bytes | None]
+    filter: Filter
     key: str
     value: str
     document: Column | None
@@ -83,9 +82,7 @@ class Query:
             last=LATEST if last is None else last,
             since=EARLIEST if since is None else since,
             until=LATEST if until is None else until,
-            subjects=_checked_subjects(_several("subjects", subjects, str)),
-            keys=_several("keys", keys, bytes),
-            headers=_checked_headers(headers or {}),
+            filter=Filter.of(subjects, keys, headers),
             key=key,
             value=value if schema is None else "json",
             document=None if schema is None else of_schema(schema),
@@ -124,25 +121,3 @@ def _several(name: str, given: Iterable[_T] | None, kind: type[_T]) -> tuple[_T,
         if not isinstance(item, kind):
             raise TypeError(f"{name} has {kind.__name__}, and {item!r} is {type(item).__name__}")
     return tuple(dict.fromkeys(items))
-
-
-def _checked_subjects(subjects: tuple[str, ...] | None) -> tuple[str, ...] | None:
-    for subject in subjects or ():
-        tokens = subject.split(".")
-        if "" in tokens or ">" in tokens[:-1] or any(blank in subject for blank in " \t\r\n"):
-            raise ValueError(
-                f"{subject!r} is no NATS subject: write words with dots between them, `*` for any word, and "
-                "`>` at the end for the rest"
-            )
-    return subjects
-
-
-def _checked_headers(headers: Mapping[str, bytes | None]) -> dict[str, bytes | None]:
-    if not isinstance(headers, Mapping):
-        raise TypeError(
-            f'headers maps names to values, as {{"region": b"eu", "trace": None}}, not {headers!r}'
-        )
-    for name, value in headers.items():
-        if not isinstance(name, str) or not isinstance(value, (bytes, type(None))):
-            raise TypeError(f"headers maps str to bytes or None, and this is {name!r}: {value!r}")
-    return dict(headers)

@@ -6,7 +6,8 @@ and connections of its own, because its reader blocks, perhaps in the event loop
 Invariants:
 
 - A table has committed messages only, so no change of leaders changes its rows.
-- After a fault, a partition continues at the next offset, for up to `Options.retry_timeout`.
+- After a fault, a partition continues at the next offset, for up to `Options.retry_timeout`. The server's
+  reports move that offset over what a filter has left out.
 - A scan reads ahead up to three windows of HTTP/2 for each of up to `AT_ONCE` partitions.
 - A stream that was created again, or a log that has lost messages, is an error. The server would wait for
   the missing offsets for ever.
@@ -249,7 +250,7 @@ class _PartitionReader:
         return found or self.span.done or self.number in self.enough
 
     def _request(self) -> api_pb2.SubscribeRequest:
-        """The request for the rest of the span. The scan applies the filters of the query to what comes.
+        """The request for the rest of the span.
 
         The search for the first message must stay without filters: it would read until one passes.
         """
@@ -261,6 +262,9 @@ class _PartitionReader:
             stopPosition=api_pb2.STOP_OFFSET,
             stopOffset=span.last,
         )
+        if self.deliver is not None and source.query.filter:
+            source.query.filter.fill(request)
+            request.reportSkipped = True
         if span.since == EARLIEST:
             request.startPosition, request.startOffset = api_pb2.OFFSET, span.next_offset
         else:

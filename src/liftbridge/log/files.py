@@ -21,6 +21,7 @@ from pathlib import Path
 
 SEGMENT_SUFFIX = ".log"
 INDEX_SUFFIX = ".index"
+SUMMARY_SUFFIX = ".summary"
 TEMPORARY_SUFFIX = ".tmp"
 FAILED_SYNC_NAME = "sync-failed"
 FILE_MODE = 0o640
@@ -33,6 +34,10 @@ def segment_path(directory: Path, base_offset: int) -> Path:
 
 def index_path(segment: Path) -> Path:
     return segment.with_suffix(INDEX_SUFFIX)
+
+
+def summary_path(segment: Path) -> Path:
+    return segment.with_suffix(SUMMARY_SUFFIX)
 
 
 if sys.platform == "darwin":

@@ -36,6 +36,7 @@ __all__ = ["LogInspector", "Item", "Segment", "Batch", "Index", "Finding", "is_s
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 _INDEX_NAME = re.compile(r"[0-9]{20}\.index")
+_SUMMARY_NAME = re.compile(r"[0-9]{20}\.summary")
 _SWAP = ".swap"
 _HALF_MADE = (".tmp", ".cleaned")
 _KEPT = ".damaged"
@@ -336,6 +337,9 @@ class LogInspector:
             if _INDEX_NAME.fullmatch(name):
                 if _base_of(path) not in segments and not self.live:
                     yield self._orphan(path)
+            elif _SUMMARY_NAME.fullmatch(name):
+                if _base_of(path) not in segments and not self.live:
+                    yield Finding("leftover", False, path, "the summaries of a segment that is gone", NOTHING)
             elif name.endswith(_HALF_MADE):
                 if not self.live:
                     text = "a temporary file that a stopped server has left behind"

@@ -46,6 +46,7 @@ from liftbridge.log.range_repair import damage_of, examine
 from liftbridge.log.recovery import Damage
 from liftbridge.log.segments import MAX_TIMESTAMP, Before, SealedSegment, open_segments, open_source, scan_to
 from liftbridge.log.state import LogState, Segments
+from liftbridge.log.summaries import Forecast, Summaries
 from liftbridge.log.writer import LogWriter
 
 DEFAULT_READ_BYTES = 262144
@@ -63,6 +64,7 @@ class LogReader:
         self._state = state
         self._writer = writer
         self.opening = threading.Lock()
+        self._summaries = Summaries(state, self.opening)
 
     def _open_holder(self, segments: Segments, offset: int, nowait: bool) -> Segment | None:
         """Return the open segment with this offset, or None if `segments` is outdated."""
@@ -204,6 +206,18 @@ class LogReader:
             if frames or only is not None:
                 return frames, following
             offset = following
+
+    def forecast(self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool) -> Forecast:
+        """Return `Summaries.forecast` for the segment in which a read of these offsets begins.
+
+        It is empty if the log does not have that offset. Raises the errors of `read_frames`.
+        """
+        offset = wanted[-1 if reverse else 0]
+        while (segments := self._state.segments).start <= offset < segments.active.next_offset:
+            segment = self._open_holder(segments, offset, nowait)
+            if segment is not None:
+                return self._summaries.forecast(segment, wanted, only, reverse=reverse, nowait=nowait)
+        return Forecast()
 
     def read_batches(
         self, offset: int, epoch: int, max_bytes: int = DEFAULT_READ_BYTES, nowait: bool = False

@@ -42,11 +42,13 @@ from liftbridge.log.files import (
     FAILED_SYNC_NAME,
     INDEX_SUFFIX,
     SEGMENT_SUFFIX,
+    SUMMARY_SUFFIX,
     TEMPORARY_SUFFIX,
     index_path,
     make_directory,
     rewrite_file,
     segment_path,
+    summary_path,
     sync_data,
     sync_directory,
 )
@@ -263,7 +265,10 @@ class _Recovery:
         names = sorted(entry.name for entry in self.directory.iterdir())
         paths = [self.directory / name for name in names if _SEGMENT_NAME.fullmatch(name)]
         indexes = {index_path(path).name for path in paths}
+        summaries = {summary_path(path).name for path in paths}
         for name in names:
+            if name.endswith(SUMMARY_SUFFIX) and name not in summaries:
+                (self.directory / name).unlink()
             orphan = name.endswith(INDEX_SUFFIX) and name not in indexes
             if orphan and self._proves_loss(self.directory / name, paths):
                 self.lost_segment_indexes.append(self.directory / name)
@@ -308,6 +313,7 @@ class _Recovery:
     def _remove(self, path: Path) -> None:
         path.unlink()
         index_path(path).unlink(missing_ok=True)
+        summary_path(path).unlink(missing_ok=True)
 
     def _begin(self, base_offset: int) -> Segment:
         return open_segment(self._write_empty(base_offset), os.O_RDWR, self.codecs, self._before())[0]

@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from liftbridge.log.files import index_path, sync_directory
+from liftbridge.log.files import index_path, summary_path, sync_directory
 
 if TYPE_CHECKING:
     from liftbridge._log import ByteSource
@@ -48,6 +48,7 @@ class LocalFiles:
     def remove(self, path: Path) -> None:
         path.unlink(missing_ok=True)
         index_path(path).unlink(missing_ok=True)
+        summary_path(path).unlink(missing_ok=True)
         sync_directory(path.parent)
 
 

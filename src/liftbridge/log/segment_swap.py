@@ -8,7 +8,7 @@ Invariants:
 
 - No old file is changed before the `.swap` is durable, and none is needed afterwards. So a start deletes a
   `.cleaned`, and completes a `.swap`.
-- No index file of an old segment remains beside the new one: the deletions are durable before the last
+- No index or summary of an old segment remains beside the new one: the deletions are durable before the last
   rename.
 """
 
@@ -22,12 +22,12 @@ from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES
 from liftbridge.log.errors import ForeignLogError, LogDamagedError
-from liftbridge.log.files import index_path, segment_path, sync_directory
+from liftbridge.log.files import index_path, segment_path, summary_path, sync_directory
 from liftbridge.log.header import SegmentHeader
 
 CLEANED_SUFFIX = ".cleaned"
 SWAP_SUFFIX = ".swap"
-_SEGMENT_FILE = re.compile(r"([0-9]{20})\.(?:log|index)")
+_SEGMENT_FILE = re.compile(r"([0-9]{20})\.(?:log|index|summary)")
 
 
 def cleaned_path(segment: Path) -> Path:
@@ -66,6 +66,7 @@ def _remove_range(segment: Path, end_offset: int) -> None:
     """Delete the files in the range, except the one that the rename replaces."""
     base_offset = int(segment.name.partition(".")[0])
     index_path(segment).unlink(missing_ok=True)
+    summary_path(segment).unlink(missing_ok=True)
     for path in sorted(segment.parent.iterdir()):
         match = _SEGMENT_FILE.fullmatch(path.name)
         if match and base_offset < int(match[1]) < end_offset:

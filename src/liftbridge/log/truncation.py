@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 from liftbridge._log import Segment
 from liftbridge.log.compaction_state import truncate_state
-from liftbridge.log.files import index_path, sync_data, sync_directory
+from liftbridge.log.files import index_path, summary_path, sync_data, sync_directory
 from liftbridge.log.segments import (
     Before,
     SealedSegment,
@@ -100,6 +100,7 @@ class Truncation:
         if not keep_file:
             sealed.path.unlink()
             sync_directory(self.log.directory)
+        summary_path(sealed.path).unlink(missing_ok=True)
 
     def _cut(
         self, sealed: SealedSegment, before: Before, position: int, following: int, *, lost: bool
@@ -109,6 +110,7 @@ class Truncation:
         index_path(sealed.path).unlink(missing_ok=True)
         sync_directory(self.log.directory)
         truncate_segment(sealed.path, position, following, lost=lost)
+        summary_path(sealed.path).unlink(missing_ok=True)
         segment, _ = open_segment(sealed.path, os.O_RDWR, self.log.codecs, before)
         scan_to(segment, segment.size, following, "what was there is missing")
         if not segment.holes:
@@ -132,6 +134,7 @@ def begin_anew(log: LogState, offset: int) -> Segment:
     sync_directory(directory)
     for path in old:
         path.unlink()
+        summary_path(path).unlink(missing_ok=True)
     sync_directory(directory)
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
     fresh, _ = open_segment(path, os.O_RDWR, log.codecs, Before())

@@ -109,7 +109,8 @@ PER_FIELD void column_add_fixed(column *c, const void *value, size_t width)
 
 static inline void column_add_bytes(column *c, slice value)
 {
-    column_add_fixed(c, value.at, value.size);
+    buffer_add_slice(&c->values, value);
+    column_end_row(c, true);
 }
 
 /* Returns the number of values that this has added: a struct has one in each child, too. */

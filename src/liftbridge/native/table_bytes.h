@@ -24,9 +24,38 @@ typedef struct {
     bool *failed;
 } buffer;
 
+/* Most names and values are short. For those, two words that may overlap are faster than a call of the library. */
+PER_FIELD bool bytes_equal(const uint8_t *a, const uint8_t *b, size_t size)
+{
+    if (size > 16)
+        return memcmp(a, b, size) == 0;
+    if (size >= 8)
+        return memcmp(a, b, 8) == 0 && memcmp(a + size - 8, b + size - 8, 8) == 0;
+    if (size >= 4)
+        return memcmp(a, b, 4) == 0 && memcmp(a + size - 4, b + size - 4, 4) == 0;
+    return size == 0 || (a[0] == b[0] && a[size / 2] == b[size / 2] && a[size - 1] == b[size - 1]);
+}
+
+PER_FIELD void bytes_copy(uint8_t *out, const uint8_t *data, size_t size)
+{
+    if (size > 16) {
+        memcpy(out, data, size);
+    } else if (size >= 8) {
+        memcpy(out, data, 8);
+        memcpy(out + size - 8, data + size - 8, 8);
+    } else if (size >= 4) {
+        memcpy(out, data, 4);
+        memcpy(out + size - 4, data + size - 4, 4);
+    } else if (size) {
+        out[0] = data[0];
+        out[size / 2] = data[size / 2];
+        out[size - 1] = data[size - 1];
+    }
+}
+
 static inline bool slice_equal(slice a, slice b)
 {
-    return a.size == b.size && (a.size == 0 || memcmp(a.at, b.at, a.size) == 0);
+    return a.size == b.size && bytes_equal(a.at, b.at, a.size);
 }
 
 static inline bool slice_is(slice a, const char *text)
@@ -68,6 +97,16 @@ PER_FIELD void buffer_add(buffer *b, const void *data, size_t size)
     if (out != NULL) {
         b->size += size;
         memcpy(out, data, size);
+    }
+}
+
+/* The same for bytes whose number the compiler does not know. */
+PER_FIELD void buffer_add_slice(buffer *b, slice data)
+{
+    uint8_t *out = buffer_room(b, data.size);
+    if (out != NULL) {
+        b->size += data.size;
+        bytes_copy(out, data.at, data.size);
     }
 }
 

@@ -107,7 +107,7 @@ static inline const uint8_t *json_skip_digits(const uint8_t *p, const uint8_t *e
     return p > first ? p : NULL;
 }
 
-static inline const uint8_t *json_skip_number(const uint8_t *p, const uint8_t *end)
+PER_FIELD const uint8_t *json_skip_number(const uint8_t *p, const uint8_t *end)
 {
     p += p < end && *p == '-';
     if (p < end && *p == 'I')
@@ -169,7 +169,11 @@ PER_FIELD bool json_next(json_items *items, int depth)
             return json_fail(items);
         p = json_space(p + 1, end);
     }
-    if ((items->at = json_skip(p, end, depth + 1)) == NULL)
+    if (p < end && *p == '"') /* the most common values need no call */
+        items->at = json_skip_string(p, end);
+    else
+        items->at = p < end && is_digit(*p) ? json_skip_number(p, end) : json_skip(p, end, depth + 1);
+    if (items->at == NULL)
         return false;
     items->value = (slice){p, (size_t)(items->at - p)};
     return true;
@@ -211,18 +215,33 @@ static inline void buffer_add_character(buffer *out, uint32_t code)
     buffer_add(out, bytes, size);
 }
 
-/* The text of a string. It is in `scratch` if it has escapes. Half of a surrogate pair does not fit UTF-8. */
-static inline bool json_string(slice value, buffer *scratch, slice *text)
+PER_FIELD bool has_backslash(slice text)
 {
-    if (value.size < 2 || value.at[0] != '"')
-        return false;
-    const uint8_t *p = value.at + 1, *end = value.at + value.size - 1;
-    const uint8_t *escape = memchr(p, '\\', (size_t)(end - p));
-    *text = (slice){p, (size_t)(end - p)};
-    if (escape == NULL)
-        return true;
+    const uint64_t ones = 0x0101010101010101u;
+    uint64_t first = 0, last = 0;
+    if (text.size > 16)
+        return memchr(text.at, '\\', text.size) != NULL;
+    if (text.size < 4)
+        return text.size && (text.at[0] == '\\' || text.at[text.size / 2] == '\\' || text.at[text.size - 1] == '\\');
+    if (text.size >= 8) {
+        memcpy(&first, text.at, 8);
+        memcpy(&last, text.at + text.size - 8, 8);
+    } else {
+        memcpy(&first, text.at, 4);
+        memcpy(&last, text.at + text.size - 4, 4);
+    }
+    first ^= ones * '\\';
+    last ^= ones * '\\';
+    return (((first - ones) & ~first) | ((last - ones) & ~last)) & ones * 0x80;
+}
+
+/* Replace the escapes in `text`, which is in `scratch` afterwards. Half of a surrogate pair does not fit UTF-8. */
+static bool json_unescape(slice *text, buffer *scratch)
+{
+    const uint8_t *p = text->at, *end = p + text->size;
     scratch->size = 0;
-    for (; escape != NULL; escape = memchr(p, '\\', (size_t)(end - p))) {
+    for (const uint8_t *escape = memchr(p, '\\', text->size); escape != NULL;
+         escape = memchr(p, '\\', (size_t)(end - p))) {
         buffer_add(scratch, p, (size_t)(escape - p));
         if (end - escape < 2)
             return false;
@@ -242,6 +261,15 @@ static inline bool json_string(slice value, buffer *scratch, slice *text)
     buffer_add(scratch, p, (size_t)(end - p));
     *text = (slice){scratch->data, scratch->size};
     return true;
+}
+
+/* The text of a string. It is in `scratch` if it has escapes. */
+PER_FIELD bool json_string(slice value, buffer *scratch, slice *text)
+{
+    if (value.size < 2 || value.at[0] != '"')
+        return false;
+    *text = (slice){value.at + 1, value.size - 2};
+    return !has_backslash(*text) || json_unescape(text, scratch);
 }
 
 /* Append valid UTF-8 as a string of JSON. */

@@ -6,9 +6,10 @@
 #ifndef LIFTBRIDGE_TABLE_MESSAGE_H
 #define LIFTBRIDGE_TABLE_MESSAGE_H
 
+#include "filter_rules.h"
 #include "table_bytes.h"
 
-enum { FRAME_PREFIX = 5, WIRE_VARINT = 0, WIRE_FIXED64 = 1, WIRE_BYTES = 2, WIRE_FIXED32 = 5, FIRST_OWN_FIELD = 1001 };
+enum { FRAME_PREFIX = 5, WIRE_VARINT = 0, WIRE_FIXED64 = 1, WIRE_BYTES = 2, WIRE_FIXED32 = 5 };
 
 #define FIELD_TAG(number, wire) ((number) << 3 | (wire))
 
@@ -19,9 +20,9 @@ typedef struct {
 
 typedef struct {
     int64_t offset, timestamp;
-    slice key, value, subject;
-    slice headers;  /* from the first header to the end of the last one; other fields may be between them */
-    bool is_report; /* no stored message: a server that filters tells how far it has read */
+    slice key, value, subject, reply;
+    slice headers;    /* from the first header to the end of the last one; other fields may be between them */
+    uint64_t skipped; /* only in the report of a server that filters, which tells how far it has read */
 } message;
 
 typedef struct {
@@ -36,6 +37,22 @@ PER_FIELD bool proto_varint(slice *rest, uint64_t *value)
         *rest = (slice){rest->at + 1, rest->size - 1};
         return true;
     }
+#if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
+    if (rest->size >= 9) { /* offsets and timestamps, without a branch for each byte */
+        uint64_t word, ends;
+        memcpy(&word, rest->at, 8);
+        if ((ends = ~word & 0x8080808080808080u) || rest->at[8] < 0x80) {
+            size_t size = ends ? (size_t)__builtin_ctzll(ends) / 8 + 1 : 9;
+            word &= ends ^ (ends - 1);
+            word = (word & 0x007F007F007F007Fu) | (word & 0x7F007F007F007F00u) >> 1;
+            word = (word & 0x00003FFF00003FFFu) | (word & 0x3FFF00003FFF0000u) >> 2;
+            word = (word & 0x000000000FFFFFFFu) | (word & 0x0FFFFFFF00000000u) >> 4;
+            *value = ends ? word : word | (uint64_t)rest->at[8] << 56;
+            *rest = (slice){rest->at + size, rest->size - size};
+            return true;
+        }
+    }
+#endif
     for (size_t i = 0; i < 10 && i < rest->size; i++) {
         sum |= (uint64_t)(rest->at[i] & 0x7F) << (7 * i);
         if (rest->at[i] < 0x80) {
@@ -103,7 +120,6 @@ PER_FIELD bool entry_begins(slice entry, const char *begin)
 PER_FIELD bool message_read(slice rest, message *m)
 {
     proto_field field;
-    bool has_own_field = false;
     *m = (message){0};
     while (rest.size) {
         const uint8_t *begin = rest.at;
@@ -115,6 +131,7 @@ PER_FIELD bool message_read(slice rest, message *m)
         case FIELD_TAG(3, WIRE_BYTES): m->value = field.bytes; break;
         case FIELD_TAG(4, WIRE_VARINT): m->timestamp = (int64_t)field.number; break;
         case FIELD_TAG(7, WIRE_BYTES): m->subject = field.bytes; break;
+        case FIELD_TAG(8, WIRE_BYTES): m->reply = field.bytes; break;
         case FIELD_TAG(9, WIRE_BYTES):
             /* Most messages have only those of the server, which `message_headers` would leave out. */
             if (entry_begins(field.bytes, "\x0a\x07subject\x12") || entry_begins(field.bytes, "\x0a\x05reply\x12"))
@@ -123,10 +140,9 @@ PER_FIELD bool message_read(slice rest, message *m)
                 m->headers.at = begin;
             m->headers.size = (size_t)(rest.at - m->headers.at);
             break;
-        default: has_own_field |= field.tag >> 3 >= FIRST_OWN_FIELD;
+        case FIELD_TAG(1005, WIRE_VARINT): m->skipped = field.number; break;
         }
     }
-    m->is_report = has_own_field && m->timestamp == 0 && m->subject.size == 0;
     return true;
 }
 
@@ -174,61 +190,35 @@ static inline bool message_headers(const message *m, buffer *list)
     return true;
 }
 
-/* ---- filters ---- */
-
-typedef struct {
-    slice *subjects, *keys; /* any of them; NULL lets all pass. Keys are sorted */
-    header *headers;        /* all of them; a value at NULL stands for any */
-    size_t subject_count, key_count, header_count;
-} message_filter;
-
-/* Take the next token from a subject. False if it was the last one. */
-static inline bool subject_token(slice *rest, slice *token)
+/* As message_read, for a span: `offset` and `timestamp` only. Servers and backups have each once, before most bytes. */
+PER_FIELD bool message_read_place(slice rest, message *m)
 {
-    const uint8_t *dot = rest->size ? memchr(rest->at, '.', rest->size) : NULL;
-    *token = (slice){rest->at, dot ? (size_t)(dot - rest->at) : rest->size};
-    if (dot != NULL)
-        *rest = (slice){dot + 1, rest->size - token->size - 1};
-    return dot != NULL;
-}
-
-static inline bool subject_matches(slice pattern, slice subject)
-{
-    for (bool more = subject.size > 0; more;) {
-        slice wanted, token;
-        bool wants_more = subject_token(&pattern, &wanted);
-        more = subject_token(&subject, &token);
-        if (slice_is(wanted, ">"))
-            return true;
-        if (!slice_is(wanted, "*") && !slice_equal(wanted, token))
+    proto_field field;
+    *m = (message){0};
+    while (rest.size && !(m->offset && m->timestamp)) {
+        if (!proto_next(&rest, &field))
             return false;
-        if (!wants_more)
-            return !more;
-    }
-    return false;
-}
-
-static inline bool filter_passes_message(const message_filter *filter, const message *m)
-{
-    if (filter->keys && !bsearch(&m->key, filter->keys, filter->key_count, sizeof(slice), slice_order))
-        return false;
-    for (size_t i = 0; i < filter->subject_count; i++)
-        if (subject_matches(filter->subjects[i], m->subject))
-            return true;
-    return filter->subjects == NULL;
-}
-
-/* `list` is from `message_headers`. */
-static inline bool filter_passes_headers(const message_filter *filter, const buffer *list)
-{
-    size_t count = list->size / sizeof(header);
-    for (size_t i = 0; i < filter->header_count; i++) {
-        const header *wanted = &filter->headers[i];
-        const header *found = count ? bsearch(&wanted->name, list->data, count, sizeof(header), slice_order) : NULL;
-        if (found == NULL || (wanted->value.at != NULL && !slice_equal(wanted->value, found->value)))
-            return false;
+        if (field.tag == FIELD_TAG(1, WIRE_VARINT))
+            m->offset = (int64_t)field.number;
+        else if (field.tag == FIELD_TAG(4, WIRE_VARINT))
+            m->timestamp = (int64_t)field.number;
     }
     return true;
+}
+
+static inline bool message_passes(const filter_rules *rules, const message *m)
+{
+    static const uint8_t nothing[1];
+    const filter_list *keys = &rules->keys;
+    const uint8_t *key = m->key.size ? m->key.at : nothing, *subject = m->subject.size ? m->subject.at : nothing;
+    if (keys->count && !list_has(keys, list_find(keys, xxh64(key, m->key.size)), key, m->key.size))
+        return false;
+    if ((rules->subjects.count || rules->patterns.count) && !subject_passes(rules, subject, m->subject.size))
+        return false;
+    const uint8_t *fields = m->headers.size ? m->headers.at : nothing;
+    filter_headers headers = {fields, fields + m->headers.size, {0, subject, m->subject.size},
+                              {0, m->reply.at, m->reply.size}};
+    return headers_pass(rules, &headers);
 }
 
 #endif

@@ -21,7 +21,7 @@ enum { MAX_CELLS = 1 << 25 };
 
 typedef struct {
     column root; /* a struct of the columns of the table */
-    message_filter filter;
+    const filter_rules *filter; /* NULL lets all messages pass */
     bool reads_headers, reads_fields;
     bool failed;   /* memory was short, or a row is too large */
     size_t size;   /* an estimate of the bytes in the columns */
@@ -269,12 +269,8 @@ static inline int rows_next_message(table_rows *t, slice *rest, message *m)
         slice body;
         if (frame_next(rest, UINT32_MAX, &body) <= 0 || !message_read(body, m))
             return -1;
-        if (!filter_passes_message(&t->filter, m))
-            continue;
-        if ((t->reads_headers || t->filter.header_count) && !message_headers(m, &t->headers))
-            return -1;
-        if (filter_passes_headers(&t->filter, &t->headers))
-            return 1;
+        if (t->filter == NULL || message_passes(t->filter, m))
+            return !t->reads_headers || message_headers(m, &t->headers) ? 1 : -1;
     }
     return 0;
 }

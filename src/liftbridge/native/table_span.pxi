@@ -20,7 +20,7 @@ cdef class Span:
     cdef readonly bint done
     cdef int64_t until, gap_first
     cdef size_t limit
-    cdef bint gap_follows
+    cdef bint notice_follows
 
     def __init__(
         self, int64_t first, int64_t last, int64_t since=INT64_MIN, int64_t until=INT64_MAX,
@@ -32,7 +32,7 @@ cdef class Span:
 
     def restart(self):
         """The bytes of another call follow."""
-        self.gap_follows = False
+        self.notice_follows = False
 
     def skip_to(self, int64_t offset):
         """Continue at an offset. Returns the offsets of the span that this leaves out, as a range."""
@@ -48,7 +48,7 @@ cdef class Span:
         """Return the gRPC messages in `data` that belong to the span, the number of bytes that are used up, and the
         ranges of offsets that the server has announced as removed.
 
-        An incomplete message at the end is not used. Reports of positions are left out. Raises ValueError.
+        An incomplete message at the end is not used. A report of a filter moves the position. Raises ValueError.
         """
         cdef slice_t rest = _slice_of(data)
         cdef bytearray taken = PyByteArray_FromStringAndSize(NULL, rest.size)
@@ -78,14 +78,15 @@ cdef class Span:
             if found <= 0:
                 return found
             if body.size == 0:
-                self.gap_follows = True
+                self.notice_follows = True
                 continue
-            if not message_read(body, &m):
+            if not (message_read(body, &m) if self.notice_follows else message_read_place(body, &m)):
                 return -2
-            if m.is_report:
-                continue
-            if self.gap_follows:
-                self.gap_follows = False
+            if self.notice_follows:
+                self.notice_follows = False
+                if m.skipped:
+                    self._move(min(m.offset, self.last) + 1)
+                    continue
                 self.gap_first = self.next_offset
                 self._move(m.offset)
                 return 1

@@ -28,6 +28,7 @@ from liftbridge.broker.partitions.traffic import Meter
 from liftbridge.client.filters import CONFIRMED, Filter
 from liftbridge.grpc_messages import EMPTY_MESSAGE, message_frame
 from liftbridge.log import LogOptions
+from liftbridge.log.search import Search
 from liftbridge.proto import api_pb2
 from liftbridge.rpc import StatusCode, rpc_error
 
@@ -75,6 +76,7 @@ class Scan:
 
     Attributes:
         only: the filter for reads of the log.
+        search: reads the log with it.
         slow: whether its reads must not run in the event loop.
         newest_only: whether it ends at the first message that passes.
     """
@@ -83,11 +85,8 @@ class Scan:
     """The metadata of the response."""
 
     def __init__(self, wanted: Filter, *, reports: bool, newest_only: bool = False) -> None:
-        self.only = RecordFilter(
-            [subject.encode() for subject in wanted.subjects],
-            list(wanted.keys),
-            [(name.encode(), value) for name, value in wanted.headers],
-        )
+        self.only = RecordFilter(*wanted.encoded())
+        self.search = Search(self.only, skips=bool(wanted.subjects or wanted.keys))
         self.slow = self.only.comparisons > _MAX_LOOP_COMPARISONS
         self.newest_only = newest_only
         self._reports = reports

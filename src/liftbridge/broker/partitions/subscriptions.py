@@ -434,10 +434,11 @@ async def read_batch(
     while True:
         try:
             log = partition.data.log
-            read = log.reader.read_frames_reverse if reverse else log.reader.read_frames
             if scan is not None:
-                filtered = partial(read, offset, bound, partition.prefix, READ_BYTES, only=scan.only)
+                arguments = log.reader, offset, bound, partition.prefix, READ_BYTES
+                filtered = partial(scan.search.read, *arguments, reverse=reverse)
                 return await scan.read(filtered, abs(bound - offset))
+            read = log.reader.read_frames_reverse if reverse else log.reader.read_frames
             try:
                 return read(offset, bound, partition.prefix, READ_BYTES, nowait=True)
             except BlockingIOError:

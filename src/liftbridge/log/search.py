@@ -1,0 +1,80 @@
+"""Reads a log with a filter, and skips what the summaries rule out (`summaries.py`).
+
+A search asks for summaries only after a read that has found nothing, and has not come to its bound. So
+nothing happens before the first read, and a search that finds much, or follows the end of a log, makes none.
+
+Invariants:
+
+- The reads return the same messages as `LogReader` does with the filter.
+- Each read ends in a batch that it has checked, so the filter knows the time of the log there.
+- A forecast is about committed offsets only. Their records can disappear and never change, so it stays true.
+
+Tests: tests/log/test_log_summaries.py.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+
+from liftbridge._log import RecordFilter
+from liftbridge.log.reader import DEFAULT_READ_BYTES, LogReader
+from liftbridge.log.summaries import Forecast
+
+
+class Search:
+    """The reads of one subscription, one at a time.
+
+    Arguments:
+        only: its filter.
+        skips: whether that has subjects or keys. Summaries know nothing of headers.
+    """
+
+    def __init__(self, only: RecordFilter, *, skips: bool = True) -> None:
+        self._only = only
+        self._skips = skips
+        self._forecast = Forecast()
+        self._is_dry = False
+
+    def read(
+        self,
+        reader: LogReader,
+        offset: int,
+        bound: int,
+        prefix: bytes,
+        max_bytes: int = DEFAULT_READ_BYTES,
+        *,
+        reverse: bool = False,
+        nowait: bool = False,
+    ) -> tuple[bytes, int]:
+        """As `LogReader.read_frames`, or `read_frames_reverse`. `bound` is their limit or floor.
+
+        All offsets between `offset` and `bound` are committed.
+        """
+        only = self._only
+        wanted = range(bound, offset + 1) if reverse else range(offset, bound)
+        if self._is_dry and wanted and offset not in self._forecast.known:
+            self._forecast = reader.forecast(wanted, only, reverse=reverse, nowait=nowait)
+        is_known = offset in wanted and offset in self._forecast.known
+        if reverse:
+            start = max(bound, self._last_admitted(offset)) if is_known else offset
+            frames, following = reader.read_frames_reverse(start, bound, prefix, max_bytes, nowait, only)
+        else:
+            part = self._next_admitted(offset) if is_known else wanted
+            start = min(part.start, bound - 1) if is_known else offset
+            frames, following = reader.read_frames(
+                start, min(part.stop, bound), prefix, max_bytes, nowait, only
+            )
+        self._is_dry = self._skips and not frames and following in wanted
+        return frames, following
+
+    def _next_admitted(self, offset: int) -> range:
+        """Return the next offsets to read; without any, the last known one."""
+        known, admitted = self._forecast.known, self._forecast.admitted
+        at = bisect_right(admitted, offset, key=lambda part: part.stop)
+        return range(max(offset, admitted[at].start), admitted[at].stop) if at < len(admitted) else known[-1:]
+
+    def _last_admitted(self, offset: int) -> int:
+        """Return the offset at which a reverse read continues; without any, the first known one."""
+        known, admitted = self._forecast.known, self._forecast.admitted
+        at = bisect_right(admitted, offset, key=lambda part: part.start)
+        return min(offset, admitted[at - 1][-1]) if at else known.start

@@ -1,0 +1,210 @@
+"""Keeps the summaries of subjects and keys, with which a search skips most of a segment.
+
+Appends know nothing of summaries. The first search that needs one makes it, instead of checking the records.
+A summary describes a chunk: about `CHUNK_BYTES` of a segment. So the active segment has summaries, too,
+except for its last chunk. `native/summary.h` has their contents.
+
+`<base offset>.summary` is a sparse file. Chunk n has the slot at n * `SLOT_BYTES`, little-endian:
+
+    0    8s  magic, "LBSUMRY1"
+    8   u32  bytes of the body
+   12   u32  bytes of the summary
+   16   u16  attributes of the body, as in a batch
+   18        body: the summary; in an encrypted segment it is encoded like a batch, with the same key
+  end   16s  XXH3-128 of the identity of the chunk, and of everything before
+
+The index file cannot hold them: released versions take a longer index file for damaged.
+
+Invariants:
+
+- A summary never decides what data exists. If anything is wrong with it, it is made again. So it needs no
+  sync, and anybody may delete the file.
+- A slot counts only for the batches that it was made of. Released versions truncate and replace segments, and
+  leave the file. The identity has the header of the batch after the chunk, whose CRC covers the CRCs before.
+- A file does not outlive its segment, and no write to it follows `Log.close`.
+
+Tests: tests/log/test_log_summaries.py.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from xxhash import xxh3_128_digest
+
+from liftbridge._log import CorruptBatchError, RecordFilter, Segment, admitted_ranges, chunk_at, summarise
+from liftbridge.log.files import FILE_MODE, summary_path, write_all
+from liftbridge.log.state import LogState
+
+CHUNK_BYTES = 8 << 20
+SLOT_BYTES = CHUNK_BYTES // 8
+SMALLEST_CHUNK_BYTES = 64 << 10  # to read a smaller one is faster than to open its summary
+_CHUNKS_AT_ONCE = 64
+
+_MAGIC = b"LBSUMRY1"
+_HEAD = struct.Struct("<8sIIH")
+_IDENTITY = struct.Struct("<16sIqqqQqQqQ")
+_END = struct.Struct("<Qq")
+_BATCH_HEADER_BYTES = 80
+_DIGEST_BYTES = 16
+_NO_BATCH = 0x8000  # an attribute that no batch has, so that an encrypted summary cannot pass for one
+
+
+class _Chunk(NamedTuple):
+    number: int
+    first_offset: int
+    position: int
+    next_offset: int
+    stop: int
+
+
+@dataclass
+class Forecast:
+    """Where records may pass a filter.
+
+    Attributes:
+        known: the offsets that it is about.
+        admitted: the ranges of these that have to be read, in their order. No two of them touch.
+    """
+
+    known: range = range(0)
+    admitted: list[range] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, known: range, pairs: list[tuple[int, int]]) -> Forecast:
+        admitted: list[range] = []
+        for first, following in sorted(pairs):
+            part = range(max(first, known.start), min(following, known.stop))
+            if part and admitted and admitted[-1].stop == part.start:
+                admitted[-1] = range(admitted[-1].start, part.stop)
+            elif part:
+                admitted.append(part)
+        return cls(known, admitted)
+
+
+class Summaries:
+    """The summaries of one log. Several threads may use them. `opening` is the lock of `LogReader`."""
+
+    def __init__(self, state: LogState, opening: threading.Lock) -> None:
+        self._state = state
+        self._opening = opening
+        self._making = threading.Lock()  # searches at the same place share the work
+
+    def forecast(
+        self, segment: Segment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
+    ) -> Forecast:
+        """Return a forecast for the first offsets of `wanted`, or with `reverse` for its last ones.
+
+        These are in the segment. One summary is made at most. What has none is admitted, so the read that
+        follows reports damage and errors of the disk. With `nowait`, may raise BlockingIOError.
+        """
+        low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
+        if low >= high or segment.holes or not segment.count or segment.fileno() < 0:
+            return Forecast.of(range(low, high), [(low, high)])
+        offset, pairs = high - 1 if reverse else low, list[tuple[int, int]]()
+        for turn in range(_CHUNKS_AT_ONCE):
+            chunk = _Chunk(*chunk_at(segment, offset, CHUNK_BYTES))
+            found, is_worthwhile = None, self._is_worthwhile(segment, chunk)
+            if is_worthwhile:
+                if nowait:
+                    raise BlockingIOError(f"the summary of {segment.path} is in a file")
+                found = self._admitted(segment, chunk, only, may_make=not turn)
+            if found is None and turn:
+                break
+            pairs += [(chunk.first_offset, chunk.next_offset)] if found is None else found
+            offset = chunk.first_offset - 1 if reverse else chunk.next_offset
+            if found is None or not low <= offset < high:
+                break
+        known = range(max(low, offset + 1), high) if reverse else range(low, min(offset, high))
+        return Forecast.of(known, pairs)
+
+    def _is_worthwhile(self, segment: Segment, chunk: _Chunk) -> bool:
+        """Return whether a chunk is complete, and large enough."""
+        is_sealed = segment.base_offset < self._state.segments.active.base_offset
+        is_complete = is_sealed or (chunk.number + 1) * CHUNK_BYTES <= chunk.stop < segment.end
+        return is_complete and chunk.stop - chunk.position >= SMALLEST_CHUNK_BYTES
+
+    def _admitted(
+        self, segment: Segment, chunk: _Chunk, only: RecordFilter, *, may_make: bool
+    ) -> list[tuple[int, int]] | None:
+        try:
+            identity = self._identity(segment, chunk)
+            summary = _load(segment, chunk, identity)
+            if summary is None and may_make:
+                with self._making:
+                    summary = _load(segment, chunk, identity) or self._make(segment, chunk, identity)
+            return None if summary is None else admitted_ranges(summary, chunk.first_offset, only)
+        except (CorruptBatchError, OSError, ValueError):
+            return None
+
+    def _identity(self, segment: Segment, chunk: _Chunk) -> bytes:
+        log = self._state.stream_id.bytes, self._state.partition
+        place = _IDENTITY.pack(*log, segment.base_offset, segment.created, segment.end_offset, *chunk)
+        if chunk.stop < segment.end:
+            return place + segment.read(chunk.stop, _BATCH_HEADER_BYTES)
+        return place + _END.pack(segment.count, segment.last_crc)
+
+    def _make(self, segment: Segment, chunk: _Chunk, identity: bytes) -> bytes:
+        summary = summarise(segment, chunk.position, chunk.stop)
+        attributes, body = _NO_BATCH, summary
+        if segment.codec is not None and segment.codec.encrypted:
+            attributes, body = segment.codec.encode(summary, attributes=attributes, **_place(segment, chunk))
+        content = _HEAD.pack(_MAGIC, len(body), len(summary), attributes) + body
+        content += xxh3_128_digest(identity + content)
+        with self._opening, suppress(OSError):  # the disk may be full
+            if len(content) <= SLOT_BYTES and not self._state.closed:
+                _store(segment, chunk, content)
+        return summary
+
+
+def _place(segment: Segment, chunk: _Chunk) -> dict[str, int]:
+    """Return what the encryption of a summary authenticates, in the terms of a batch."""
+    offsets = {"base_offset": chunk.first_offset, "max_timestamp": chunk.next_offset}
+    return {**offsets, "base_timestamp": segment.created, "epoch": chunk.stop, "count": 0, "last_delta": 0}
+
+
+def _load(segment: Segment, chunk: _Chunk, identity: bytes) -> bytes | None:
+    """Return the summary in the slot of a chunk, or None if it is missing or not valid."""
+    try:
+        fd = os.open(summary_path(segment.path), os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            head = os.pread(fd, _HEAD.size, chunk.number * SLOT_BYTES)
+            magic, size, raw_length, attributes = _HEAD.unpack(head)
+            if magic != _MAGIC or max(size, raw_length) > SLOT_BYTES:
+                return None
+            body = os.pread(fd, size, chunk.number * SLOT_BYTES + _HEAD.size)
+            digest = os.pread(fd, _DIGEST_BYTES, chunk.number * SLOT_BYTES + _HEAD.size + size)
+        finally:
+            os.close(fd)
+        if digest != xxh3_128_digest(identity + head + body):
+            return None
+        if segment.codec is None or not segment.codec.encrypted:
+            return body
+        place = _place(segment, chunk)
+        return segment.codec.decode(body, attributes=attributes, raw_length=raw_length, **place)
+    except (OSError, ValueError, struct.error):
+        return None
+
+
+def _store(segment: Segment, chunk: _Chunk, content: bytes) -> None:
+    path = summary_path(segment.path)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+    try:
+        write_all(fd, content, chunk.number * SLOT_BYTES)
+    finally:
+        os.close(fd)
+        # Whoever removes a segment removes its summaries afterwards. That may have happened already.
+        if not _is_in_place(segment):
+            path.unlink(missing_ok=True)
+
+
+def _is_in_place(segment: Segment) -> bool:
+    try:
+        return os.path.samestat(os.fstat(segment.fileno()), segment.path.stat())
+    except FileNotFoundError:
+        return False
