@@ -116,3 +116,26 @@ def test_terminal_shows_progress(shared, shop, tmp_path):
 def test_mistakes_are_explained(shared, shop, tmp_path, flags, status, text):
     assert text in cli(shared, "table", shop, *flags.format(tmp_path).split(), status=status).err
     assert list(tmp_path.iterdir()) == []
+
+
+def test_csv_has_no_formulas_and_a_terminal_gets_no_control_characters(shared):
+    with sync.connect(shared.address) as client:
+        client.create_stream(name := fresh())
+        for key, value in ((b"\xf8", b"=1+1"), (b"k", b"-5"), (b"", b"a;@b"), (b"k", b"\x1b[2J")):
+            client.publish(name, value, key=key)
+    command = ["table", name, "--to=-", "--format=csv", "--key-as=base64", "--column=key", "--column=value"]
+    done = cli(shared, *command)
+    assert done.out.splitlines()[1:4] == ['"+A==","\'=1+1"', '"aw==","-5"', ',"a;\'@b"']
+    assert "2 cells got an apostrophe" in done.err
+    assert cli(shared, *command, "--exact").out.splitlines()[1] == '"+A==","=1+1"'
+    status, shown = on_terminal(shared, *command)
+    assert status == 0 and "[2J" in shown and "\x1b[2J" not in shown
+
+
+def test_json_and_schemas_from_windows(shared):
+    with sync.connect(shared.address) as client:
+        client.create_stream(name := fresh())
+        client.publish(name, '\ufeff{\r\n"a": 1\r\n}\r\n'.encode())
+    for types in (["--value-as", "json"], ["--schema", '\ufeff{\r\n"a": "int"}\r']):
+        done = cli(shared, "table", name, "--to", "-", "--format", "csv", "--column", "a", *types)
+        assert done.out.splitlines() == ['"a"', "1"]

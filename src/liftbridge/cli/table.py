@@ -48,6 +48,9 @@ def parser() -> argparse.ArgumentParser:
     top.add_argument(
         "--format", choices=("parquet", "arrow", "csv"), help="(default: by the name of the file)"
     )
+    top.add_argument(
+        "--exact", action="store_true", help="in CSV, put no apostrophe before text that looks like a formula"
+    )
     source = top.add_argument(
         "--source",
         metavar="PATH",
@@ -119,7 +122,7 @@ def _add_columns(group: argparse._ArgumentGroup) -> None:
 
 def _schema(text: str) -> object:
     try:
-        return json.loads(text)
+        return json.loads(text.removeprefix("\ufeff"))  # from a file that Windows has saved
     except (ValueError, RecursionError) as error:
         raise ValueError(f'it is no JSON ({error}); write it as \'{{"amount": "float"}}\'') from None
 
@@ -218,7 +221,9 @@ def _write(options: argparse.Namespace, table: Table, output: Output) -> None:
     table.on_progress = lambda share: progress.update(int(100 * share))
     try:
         with progress, _opened(options.to) as file:
-            rows = _write_rows(table, file, options.format)
+            rows = _write_rows(
+                table, _Gate(file, shown=options.to == "-" and output.terminal), options, output
+            )
     except OSError as error:
         if table.error is not None:  # pyarrow has only its text
             raise table.error from None
@@ -253,12 +258,16 @@ def _opened(name: str) -> Iterator[BinaryIO]:
 
 
 class _Gate:
-    """A file that drops what is written outside of `passing`. After an error, pyarrow would add a footer."""
+    """A file that drops what is written outside of `passing`. After an error, pyarrow would add a footer.
+
+    `shown` says that the file is a terminal, which must not get control characters from messages.
+    """
 
     closed = False
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, *, shown: bool) -> None:
         self._file = file
+        self._shown = shown
         self._passing = False
 
     @contextmanager
@@ -270,20 +279,30 @@ class _Gate:
             self._passing = False
 
     def write(self, data: bytes) -> None:
-        if self._passing:
+        if self._passing and self._shown:
+            lines = bytes(data).decode(errors="backslashreplace").split("\n")
+            self._file.write("\n".join(map(plain, lines)).encode())
+        elif self._passing:
             self._file.write(data)
 
 
-def _write_rows(table: Table, file: BinaryIO, form: str) -> int:
+def _write_rows(table: Table, gate: _Gate, options: argparse.Namespace, output: Output) -> int:
     """Write all rows, and return their number."""
     import pyarrow as pa
     from pyarrow import csv, parquet
 
-    gate, rows = _Gate(file), 0
+    from liftbridge.cli.table_csv import InertCsvWriter
+
+    form, rows = options.format, 0
+    encoded = [
+        name for name, kind in (("key", options.key_as), ("value", options.value_as)) if kind == "base64"
+    ]
     with pa.RecordBatchReader.from_stream(table) as batches:
         with gate.passing():
             if form == "parquet":
                 writer = parquet.ParquetWriter(gate, batches.schema, compression="zstd")
+            elif form == "csv" and not options.exact:
+                writer = InertCsvWriter(gate, batches.schema, encoded)
             else:
                 writer = (csv.CSVWriter if form == "csv" else pa.ipc.new_file)(gate, batches.schema)
         for group in _groups(batches, _ROW_GROUP_BYTES if form == "parquet" else 0):
@@ -292,6 +311,11 @@ def _write_rows(table: Table, file: BinaryIO, form: str) -> int:
             rows += sum(map(len, group))
         with gate.passing():
             writer.close()
+    if isinstance(writer, InertCsvWriter) and writer.changed:
+        output.note(
+            f"{counted(writer.changed, 'cell')} got an apostrophe, so that spreadsheets see no formula; "
+            "--exact leaves it out"
+        )
     return rows
 
 

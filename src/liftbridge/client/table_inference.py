@@ -30,7 +30,7 @@ class Shape:
     def add_document(self, value: bytes) -> None:
         """Look at the value of a message. One that is no JSON is counted when the table is read."""
         try:
-            document = json.loads(value.decode())
+            document = json.loads(value.decode("utf-8-sig"))
         except (ValueError, RecursionError):
             return
         self._add(document)

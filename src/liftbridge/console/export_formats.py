@@ -89,11 +89,11 @@ class Csv:
         headers = message_document(message._replace(key=b"", value=b"")).get("headers")
         # Within the texts of JSON, an escape is the same character to programs and no separator to others.
         written = json.dumps(headers, ensure_ascii=False).replace(";", "\\u003b") if headers else ""
-        place = _inert(message.stream), str(message.partition), str(message.offset)
+        place = inert(message.stream), str(message.partition), str(message.offset)
         cells = (
             *place,
             time_as_text(message.timestamp),
-            _inert(message.subject),
+            inert(message.subject),
             key,
             value,
             written,
@@ -139,11 +139,11 @@ def _cells(data: bytes) -> tuple[str, str]:
         text = data.decode()
     except UnicodeDecodeError:
         text = ""
-    shown = "" if _CONTROL.search(text) else _inert(text)
+    shown = "" if _CONTROL.search(text) else inert(text)
     # Base64 may begin with a plus sign, or look like a number.
     return shown, "" if shown.encode() == data else f"base64:{base64.b64encode(data).decode()}"
 
 
-def _inert(text: str) -> str:
+def inert(text: str) -> str:
     """Put an apostrophe in front of what would be a formula. A negative number is none."""
     return text if _NUMBER.fullmatch(text) else _FORMULA.sub("'", text)

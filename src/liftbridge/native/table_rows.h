@@ -155,13 +155,20 @@ static void rows_add_json(table_rows *t, column *c, slice value)
         rows_misfit(t, c);
 }
 
+/* Where the JSON of a value begins. Programs on Windows put a byte order mark before it. */
+static inline const uint8_t *json_begin(slice value)
+{
+    size_t mark = value.size >= 3 && memcmp(value.at, "\xEF\xBB\xBF", 3) == 0 ? 3 : 0;
+    return json_space(value.at + mark, value.at + value.size);
+}
+
 /* The JSON in a value, without blanks around it. An empty value, such as a tombstone, counts as null. */
 static inline bool json_document(slice value, slice *document)
 {
     *document = value;
     if (value.size == 0)
         return true;
-    const uint8_t *end = value.at + value.size, *p = json_space(value.at, end), *behind = json_skip(p, end, 0);
+    const uint8_t *end = value.at + value.size, *p = json_begin(value), *behind = json_skip(p, end, 0);
     if (behind == NULL)
         return false;
     *document = (slice){p, (size_t)(behind - p)};
@@ -173,7 +180,7 @@ static inline void rows_read_object(table_rows *t, slice value)
 {
     slice document;
     if (value.size) {
-        const uint8_t *end = value.at + value.size, *p = json_space(value.at, end);
+        const uint8_t *end = value.at + value.size, *p = json_begin(value);
         int64_t others = 0;
         if (p < end && *p == '{' && (p = rows_find_fields(t, &t->root, p, end, &others)) &&
             json_space(p, end) == end) {
