@@ -292,7 +292,7 @@ def test_files_take_the_same_arguments():
     of_servers, of_files = (
         dict(inspect.signature(each).parameters) for each in (lc.Client.table, tables.table)
     )
-    del of_servers["self"], of_servers["resume"], of_files["source"]
+    del of_servers["self"], of_servers["resume"], of_servers["source"], of_files["source"]
     assert of_servers == of_files
 
 
