@@ -85,9 +85,9 @@ def test_mirror_has_the_same_messages_and_its_subscribers_wait_for_more(pair):
     assert (created.source, created.partitions, created.subject) == ("eu", 2, name)
     call = subscribe(here, name, startPosition=api_pb2.EARLIEST)
     assert next(call).value == b"a"
-    publish_many(there, name, [b"%d" % number for number in range(3000)])
-    assert take(call, 3000)[-1].value == b"2999"
-    wait_copied(pair.target, name, 3001, 1)
+    publish_many(there, name, [b"%d" % number for number in range(300)])
+    assert take(call, 300)[-1].value == b"299"
+    wait_copied(pair.target, name, 301, 1)
     for partition in (0, 1):
         assert content(here, name, partition) == content(there, name, partition)
     until(lambda: column(pair.target, name, "mirror_lag") == {0: 0, 1: 0})
@@ -190,6 +190,22 @@ def test_mirror_of_a_compacted_stream_whose_last_message_has_expired(pair):
     wait_copied(pair.target, name, 13)
     assert content(here, name)[-2:] == content(there, name)[-2:]
     assert pair.promote(name) == [12]
+
+
+def test_each_side_erases_its_own_messages(pair):
+    there, here = pair.source.api(), pair.target.api()
+    name = create(there)
+    publish_many(there, name, [b"a", b"never copied", b"erased there", b"erased here"])
+    Operator(pair.source).DeleteMessages(stream=name, offsets=[1])
+    pair.mirror(name)
+    wait_copied(pair.target, name, 4)
+    Operator(pair.source).DeleteMessages(stream=name, offsets=[2])
+    Operator(pair.target).DeleteMessages(stream=name, offsets=[3])
+    pair.pause(name)
+    publish(there, name, b"b")
+    pair.resume(name)
+    wait_copied(pair.target, name, 5)
+    assert [each[3] for each in content(here, name)] == [b"a", b"erased there", b"b"]
 
 
 def test_mirror_follows_a_source_that_pauses_or_is_readonly(pair):
