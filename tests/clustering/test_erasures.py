@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import shutil
+from itertools import takewhile
 
 import grpc
 import pytest
 import released
-from calls import create, publish, publish_many, read_all, refused
+from calls import create, publish, publish_many, read_all, refused, subscribe
 from erasure_support import files_with, secret
 from operating import Operator
 from repair_helpers import spoil
@@ -49,14 +50,16 @@ def erase(server, name, *offsets):
 
 
 def read_from(three, server, name):
-    """The offsets that a server delivers as the leader."""
+    """The offsets that a server delivers. It need not lead: the controller moves leaderships back."""
     in_sync(three, name, 3)
-    until(
-        lambda: Operator(server).ElectLeaders(stream=name, leader=server.server_id)
-        and three.leader_of(name) is server
-    )
-    publish(server.api(), name, b"last", ackPolicy=api_pb2.ALL)
-    return [each.offset for each in read_all(server.api(), name) if each.value != b"last"]
+    api = server.api()
+    until(lambda: server.server_id in described(api, name).isr)
+    publish(api, name, b"last", ackPolicy=api_pb2.ALL)
+    call = subscribe(api, name, startPosition=api_pb2.EARLIEST, readISRReplica=True)
+    try:
+        return [each.offset for each in takewhile(lambda each: each.value != b"last", call)]
+    finally:
+        call.cancel()
 
 
 def directory_of(server, name):
