@@ -76,7 +76,7 @@ class Worker:
         ]
         try:
             styles[style % len(styles)]()
-        except lc.DeadlineExceededError:  # it has connected to a frozen server, and is replaced
+        except (lc.DeadlineExceededError, lc.UnavailableError):  # a frozen server; it is replaced
             logging.exception("the worker cannot begin")
 
     def _note(self, event: Event, job: Any) -> None:
