@@ -16,6 +16,7 @@ Tests: tests/rpc/test_rpc_lifecycle.py, tests/rpc/test_rpc_attacks.py.
 
 import logging
 import math
+import socket
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
@@ -325,8 +326,9 @@ class Connection:
                     return
             if isinstance(self._transport, trio.SocketStream):
                 try:
-                    await self._transport.send_eof()
-                except trio.BrokenResourceError:
+                    # Not `send_eof`: it lets other tasks run, and fails if the writer gets a PING meanwhile.
+                    self._transport.socket.shutdown(socket.SHUT_WR)
+                except OSError:
                     return
             for _ in range(1_000):
                 if not await self._receive():
