@@ -128,3 +128,21 @@ def test_stalled_worker_gives_its_reserve_back_while_that_is_valid(now, released
     credit.started_at = 0.0
     credit.share(0, now)
     assert len(only.request(now).release) == released
+
+
+def test_reserve_is_not_released_while_later_jobs_may_be_on_their_way():
+    """They would overtake the released ones, even with a single worker."""
+    credit, (only,) = credit_of(1, 1e-5)
+    only.ask(20, 0.0)
+    deliver(only, *range(10))
+    only.start()
+    credit.started_at = 0.0
+    credit.share(0, 1.0)
+    withdrawal = only.request(1.0)
+    assert (withdrawal.release, withdrawal.credit, withdrawal.extend) == ([], 10, True)
+    deliver(only, *range(10, 20), now=1.0)
+    credit.share(0, 1.5)
+    assert only.request(1.5).release == []
+    deliver(only, now=1.5, received=withdrawal.sequence)
+    credit.share(0, 1.5)
+    assert sorted(only.request(1.5).release) == list(range(1, 20))

@@ -90,7 +90,8 @@ class Credit:
     def _give_back(partitions: list[Holdings], surplus: int, now: float) -> None:
         """Take no more jobs, and release those that have waited. One slow job among many proves nothing."""
         for each in partitions:
-            count = min(surplus, len(each.reserve)) if now > each.active_at + _STALLED else 0
+            has_waited = now > each.active_at + _STALLED and not each.expects_jobs
+            count = min(surplus, len(each.reserve)) if has_waited else 0
             if count or (each.reserve and each.offer):
                 each.give_back(count)
                 surplus -= count

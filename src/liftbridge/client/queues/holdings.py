@@ -95,6 +95,7 @@ class Holdings:
         self._failed: list[Delivery] = []
         self._released: list[Delivery] = []
         self._extend = False
+        self._withdrawn = 0  # the request that ends an offer, until the leader has read it
         self._sent_at: deque[tuple[int, float]] = deque()
         self._unconfirmed: deque[tuple[int, list[Delivery]]] = deque()
 
@@ -142,8 +143,15 @@ class Holdings:
     def give_back(self, count: int) -> None:
         """Release the newest jobs of the reserve, and ask for no more."""
         self._released += [self.reserve.pop() for _ in range(count)]
-        self.offer = 0
+        if self.offer:
+            self.offer, self._withdrawn = 0, self.sequence + 1
+            self._extend = True
         self.tell()
+
+    @property
+    def expects_jobs(self) -> bool:
+        """Whether jobs may be on their way. They would overtake those that are released now."""
+        return bool(self.offer or self._withdrawn)
 
     def extend(self) -> None:
         """Ask the leader for an answer, which keeps the reserve valid."""
@@ -165,7 +173,7 @@ class Holdings:
     def disconnect(self) -> None:
         """The call has ended. The next one has to tell all results again."""
         self.reserve.clear()
-        self.offer = self.sequence = 0
+        self.offer = self.sequence = self._withdrawn = 0
         self.valid_until = -math.inf
         self._sent_at.clear()
         self._unconfirmed.clear()
@@ -206,6 +214,8 @@ class Holdings:
         """Handle a response. Returns the started jobs that are lost."""
         lost = self._lose(set(response.lost)) if response.lost else []
         if received := response.received:
+            if received >= self._withdrawn:
+                self._withdrawn = 0
             while self._sent_at and self._sent_at[0][0] <= received:
                 self.heard_at = self._sent_at.popleft()[1]
                 self.valid_until = self.heard_at + self.reserve_seconds
