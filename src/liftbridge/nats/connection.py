@@ -13,7 +13,7 @@ connection moves to another server:
 
 1. The new link requests all subscriptions. A message that the old one publishes arrives at the new one when
    the old server knows them.
-2. The writer changes to the new link when the old server has processed everything that it has sent.
+2. The writer changes to the new link when everything that it has sent has reached the new server.
 3. The old link unsubscribes and reads what is still to come. A message that another NATS server sends to the
    old one meanwhile is passed on to the new one.
 
@@ -608,9 +608,7 @@ class NatsConnection:
         reason = _why_left(old)
         new = self._begin(links, opened, SocketWriter(self._turn), NatsParser())
         try:
-            await self._overlap(old, new)
-            self._moving = trio.Event()
-            await self._move_writer(old, new)
+            await self._hand_over(old, new)
             while new.is_open and await self._request_all(new):
                 pass
             if not new.is_open:
@@ -654,19 +652,28 @@ class NatsConnection:
         await self._finish([silent], [each.sid for each in self._subscriptions.wanted])
         silent.close()
 
-    async def _overlap(self, old: Link, new: Link) -> None:
-        """Return when all NATS servers know the subscriptions of the new link."""
+    async def _hand_over(self, old: Link, new: Link) -> None:
+        """Move the writer when all NATS servers know the subscriptions of the new link."""
         arrival = _Arrival()
         subject = f"{self.inboxes}.{secrets.token_hex(11)}"
         passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
-        try:
-            while new.is_open and await self._request_all(new):
-                pass
+
+        async def passes() -> bool:
+            """Whether a message of the old link arrives at the new one, behind all earlier ones."""
+            arrival.event = trio.Event()
             if old.is_open and not old.silent:
                 old.writer.write(f"PUB {subject} 0\r\n\r\n".encode())
                 with trio.move_on_after(PASSAGE_TIMEOUT):
                     await arrival.event.wait()
-                    await trio.sleep(SPREAD_SECONDS)
+            return arrival.event.is_set()
+
+        try:
+            while new.is_open and await self._request_all(new):
+                pass
+            if routed := await passes():
+                await trio.sleep(SPREAD_SECONDS)
+            self._moving = trio.Event()
+            await self._move_writer(old, new, passes if routed else None)
         finally:
             self.unsubscribe(passage.sid)
 
@@ -681,11 +688,14 @@ class NatsConnection:
             await link.wait_answer(ping)
         return bool(pings)
 
-    async def _move_writer(self, old: Link, new: Link) -> None:
-        """Let the writer continue at the new link, after the old server has processed everything."""
+    async def _move_writer(self, old: Link, new: Link, passes: Callable[[], Awaitable[bool]] | None) -> None:
+        """Let the writer continue at the new link, after the old server has processed everything. `passes`
+        waits for what is still on the route to the new server, which later messages would overtake."""
         writer = await self._take_writer(old)
         if not old.silent:
             await old.wait_answer(old.ping())
+        if passes is not None:
+            await passes()
         await new.replace_writer(writer)
         if not new.is_open:
             await old.replace_writer(writer)
