@@ -33,6 +33,7 @@ PATHS = frozenset(
         "tls.client.authz.model",
         "tls.client.authz.policy",
         "tls.client.authz.tokens",
+        "mirrors.sources.file",
         "nats.credentials",
         "nats.embedded.config",
         "nats.password.file",
