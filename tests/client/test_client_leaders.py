@@ -45,6 +45,9 @@ class Cluster:
     async def elect(self, name: str, leader: str, partition: int = 0) -> None:
         """Change the leader, as an operator with another client does."""
         async with lc.connect(self.servers[0].address) as operator:
+            # Otherwise the controller may move the leadership back to the preferred leader at any time.
+            replicas = (leader, *(each for each in self.relays if each != leader))
+            await operator.cluster.reassign([lc.Move(name, partition, replicas)])
             await operator.cluster.elect(name, [partition], leader=leader)
         while (await in_thread(self.servers.leader_of, name, partition)).server_id != leader:
             await anyio.sleep(0.01)

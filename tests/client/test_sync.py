@@ -255,12 +255,12 @@ def test_close_ends_calls_of_other_threads(client):
 
 
 def test_failed_connection_leaves_no_thread():
-    before = threading.active_count()
+    before = set(threading.enumerate())  # idle threads of earlier tests may end meanwhile
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # and does not listen
         with pytest.raises(sync.UnavailableError):
             sync.connect(f"127.0.0.1:{silent.getsockname()[1]}", fail_fast=True)
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
     assert not sync_loop._workers
 
 

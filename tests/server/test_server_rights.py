@@ -40,6 +40,8 @@ def _files(tmp_path_factory):
         "p, editor, dev-*, EditStream",
         "p, dev, dev-*, Publish",
         "p, dev, dev.*, PublishToSubject",
+        "p, forger, dev-*, Publish",
+        "p, forger, dev.*, PublishToSubject",
         "p, billing, s*, SetCursor",
         "p, billing, s*, FetchCursor",
         "p, billing, __cursors, Publish",  # which the original server needs
@@ -135,14 +137,15 @@ def test_acks_are_not_stored_in_streams(files, server, admin):
     dev, payroll = files.api(server, "dev"), create(admin, partitions=2)
     create(admin, fresh(), "pay.*")
     create(dev, "dev-acks", "dev.acks")
+    forger = files.api(server, "forger")  # the audit log lists only ten denials of a client in a second
     for inbox in (payroll, f"{payroll}.1", "pay.roll"):
         for call, request in (
-            (dev.Publish, PublishRequest(stream="dev-acks", ackInbox=inbox, correlationId="forged")),
-            (dev.PublishToSubject, PublishToSubjectRequest(subject="dev.acks", ackInbox=inbox)),
+            (forger.Publish, PublishRequest(stream="dev-acks", ackInbox=inbox, correlationId="forged")),
+            (forger.PublishToSubject, PublishToSubjectRequest(subject="dev.acks", ackInbox=inbox)),
         ):
             with refused(DENIED, "is the subject of a stream"):
                 call(request, timeout=TIMEOUT)
-            server.wait_log(f"denied: client 'dev', action ackInbox, resource {inbox!r}")
+            server.wait_log(f"denied: client 'forger', action ackInbox, resource {inbox!r}")
     assert read_all(admin, payroll) == read_all(admin, "dev-acks") == []
     assert publish(dev, "dev-acks", ackInbox="inbox.own").offset == 0
 

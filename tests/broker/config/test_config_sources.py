@@ -96,6 +96,12 @@ ORIGINAL: dict[str, tuple[str, Callable[[Config], object], object]] = {
     "telemetry.interval.seconds": ("60", lambda c: c.telemetry.interval_seconds, 60),
 }
 OURS: dict[str, tuple[str, Callable[[Config], object], object]] = {
+    "mirrors.sources.file": ("sources", lambda c: c.mirrors.sources_file, Path("sources")),
+    "queues.max.open.jobs": ("7", lambda c: c.queues.max_open_jobs, 7),
+    "quotas.client.publish.bytes": ("7", lambda c: c.quotas.client_publish_bytes, 7),
+    "quotas.client.publish.messages": ("7", lambda c: c.quotas.client_publish_messages, 7),
+    "quotas.client.read.bytes": ("7", lambda c: c.quotas.client_read_bytes, 7),
+    "quotas.stream.publish.bytes": ("7", lambda c: c.quotas.stream_publish_bytes, 7),
     "busy.polling": ("false", lambda c: c.busy_polling, False),
     "clustering.replica.fill.max.rate": ("7", lambda c: c.clustering.replica_fill_max_rate, 7),
     "logging.format": ("JSON", lambda c: c.logging.format, "json"),

@@ -20,7 +20,7 @@ class Fake:
     """The part of a partition that auto-pause uses, without a log and NATS."""
 
     def __init__(self, number=0, stream=None, *, limit_ms=1000, idle_seconds=0.0, unless_subscribed=False):
-        self.stream = stream or SimpleNamespace(name="orders", stream_id=uuid.UUID(int=1))
+        self.stream = stream or SimpleNamespace(name="orders", stream_id=uuid.UUID(int=1), mirror=None)
         self.model = SimpleNamespace(id=number, moving=False)
         self.settings = SimpleNamespace(
             auto_pause_time=limit_ms * MILLISECOND, auto_pause_disable_if_subscribers=unless_subscribed
@@ -68,7 +68,9 @@ def test_partition_is_idle_without_messages_and_subscribers():
 async def test_idle_partitions_of_a_stream_are_paused_together(nursery):
     autopause = AutoPause()
     orders = [Fake(number, idle_seconds=5) for number in range(10_000)]
-    other = Fake(stream=SimpleNamespace(name="other", stream_id=uuid.UUID(int=2)), idle_seconds=5)
+    other = Fake(
+        stream=SimpleNamespace(name="other", stream_id=uuid.UUID(int=2), mirror=None), idle_seconds=5
+    )
     fresh = Fake(10_000)
     never = Fake(10_001, limit_ms=0, idle_seconds=5)
     for partition in (*orders, other, fresh, never):

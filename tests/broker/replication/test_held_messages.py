@@ -103,7 +103,7 @@ async def test_each_message_reaches_one_of_two_leaders(tmp_path):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish, over)
             await old.connection.flush()
-            old.succession.hold(KEY, "orders/0", sink, sid, "g")
+            old.succession.hold(KEY, "orders/0", sink, [sid], "g")
             assert await new.succession.join("old", KEY) == "g"
             successor, _ = await new.subscribe("orders", "g")
             left = numbers(await new.succession.take("old", KEY))
@@ -122,7 +122,7 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
         keys = [(uuid.UUID(int=number), 0) for number in range(4)]
         for number, key in enumerate(keys):
             sink, sid = await old.subscribe(f"s{number}", "g")
-            old.succession.hold(key, f"s{number}/0", sink, sid, "g")
+            old.succession.hold(key, f"s{number}/0", sink, [sid], "g")
             await new.connection.send(b"PUB s%d 2\r\n1%d\r\n" % (number, number))
         await new.connection.flush()
         found = {}
@@ -143,7 +143,7 @@ async def test_unrequested_messages_are_dropped(tmp_path, monkeypatch, caplog):
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()
         await old.connection.flush()
-        old.succession.hold(KEY, "orders/0", sink, sid, "g")
+        old.succession.hold(KEY, "orders/0", sink, [sid], "g")
         await old.succession.taken([KEY])
         assert old.succession.dropped
         assert "has not asked for" in caplog.text
@@ -153,7 +153,7 @@ async def test_unrequested_messages_are_dropped(tmp_path, monkeypatch, caplog):
 async def test_broker_that_leads_again_has_its_held_messages(tmp_path):
     async with two(tmp_path) as (old, new):
         sink, sid = await old.subscribe("orders", "g")
-        old.succession.hold(KEY, "orders/0", sink, sid, "g")
+        old.succession.hold(KEY, "orders/0", sink, [sid], "g")
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()
         await old.succession.finish(KEY)
