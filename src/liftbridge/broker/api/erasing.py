@@ -53,7 +53,7 @@ class Erasing:
 
     def __init__(self, parts: Parts) -> None:
         self._controller = parts[Metadata].controller
-        self._ask_broker = parts[Metadata].cluster.ask_broker
+        self._ask = parts[Metadata].cluster.ask_any
         self._streams = parts[Partitions].streams
         self._pausing = parts[Partitions].pausing
         self._eraser = parts[Partitions].eraser
@@ -146,11 +146,8 @@ class Erasing:
                 raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
             model = self._controller.state.partition(stream.name, model.id)
         question = self._question(stream, model, offsets, 0)
-        own = model.leader == self._controller.broker
         try:
-            raw = await (
-                self.answer_plan(question) if own else self._ask_broker(model.leader, PLAN_ERASURE, question)
-            )
+            raw = await self._ask(model.leader, PLAN_ERASURE, question)
         except NoAnswerError:
             raw = b""
         return internal_pb2.ErasurePlan.FromString(raw)
@@ -175,11 +172,8 @@ class Erasing:
         found = dict.fromkeys(model.replicas, internal_pb2.ErasureAnswer(hindrance="it does not answer"))
 
         async def ask(broker: str) -> None:
-            own = broker == self._controller.broker
             try:
-                raw = await (
-                    self.answer_state(question) if own else self._ask_broker(broker, ERASURE_STATE, question)
-                )
+                raw = await self._ask(broker, ERASURE_STATE, question)
             except NoAnswerError:
                 return
             found[broker] = internal_pb2.ErasureAnswer.FromString(raw)

@@ -614,6 +614,12 @@ class Cluster:
             raise UnreachableError
         return await self.peers.ask(record.node_id, kind, payload)
 
+    async def ask_any(self, broker: str, kind: str, payload: bytes) -> bytes:
+        """Do as `ask_broker` does, but the broker may be this one."""
+        if broker == self.controller.broker:
+            return await self.answers[kind](payload)
+        return await self.ask_broker(broker, kind, payload)
+
     async def _identify(self, server_id: str) -> ServerIdentity | None:
         return await self.peers.identity_at(server_id, self._known.by_server(server_id))
 

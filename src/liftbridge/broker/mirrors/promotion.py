@@ -53,7 +53,7 @@ class Promotion:
     """See the module. `is_copied` says whether a copier of a partition still runs here."""
 
     def __init__(self, parts: Parts, sources: Sources, is_copied: Callable[[PartitionKey], bool]) -> None:
-        self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_broker
+        self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_any
         self._partitions = parts[Partitions]
         self._sources, self._is_copied = sources, is_copied
 
@@ -162,9 +162,8 @@ class Promotion:
                 partitions=led[leader],
                 applied=self._controller.state.applied_index,
             ).SerializeToString()
-            own = leader == self._controller.broker
             with trio.move_on_after(ANSWER_SECONDS), suppress(NoAnswerError):  # it is asked again
-                answer = await (self.answer(question) if own else self._ask(leader, ENDS, question))
+                answer = await self._ask(leader, ENDS, question)
                 ends.update(
                     (each.partition, each) for each in internal_pb2.MirrorEnds.FromString(answer).ends
                 )
