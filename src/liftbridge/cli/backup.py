@@ -32,12 +32,11 @@ from liftbridge.bench.progress import ProgressBar
 from liftbridge.cli.backup_file import BackupFileError, BackupWriter, Writable, gap_text, read_blocks
 from liftbridge.cli.deferred import api_pb2, backup_pb2, lc, trio
 from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.messages import ADDED_HEADERS
 from liftbridge.cli.object_backups import is_url
 from liftbridge.cli.output import Output, note, plain
 from liftbridge.cli.session import Parser, add_connection, completes, run
 from liftbridge.cli.values import argument, check_text, whole
-from liftbridge.metadata.words import RESERVED_NAMES
+from liftbridge.metadata.words import ADDED_HEADERS, RESERVED_NAMES
 from liftbridge.private_files import open_private
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.messages import ADDED_HEADERS
 from liftbridge.cli.values import argument, raw_bytes
+from liftbridge.metadata.words import ADDED_HEADERS
 
 if TYPE_CHECKING:
     from liftbridge.client import Message

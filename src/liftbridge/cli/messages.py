@@ -13,12 +13,10 @@ from typing import TYPE_CHECKING
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import as_json, bytes_as_json, bytes_as_text, plain, time_as_text
 from liftbridge.cli.values import argument, check_text, raw_bytes
+from liftbridge.metadata.words import ADDED_HEADERS
 
 if TYPE_CHECKING:
     from liftbridge.client import Message
-
-# Those that the server adds; the message says the same in fields of its own.
-ADDED_HEADERS = ("subject", "reply")
 
 
 def add_header_filter(parser: argparse._ActionsContainer) -> None:

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.messages import ADDED_HEADERS
 from liftbridge.cli.output import Output, listed, plain
 from liftbridge.cli.session import add_call, completes
 from liftbridge.cli.values import MAX_OFFSET, argument, check_text, whole
+from liftbridge.metadata.words import ADDED_HEADERS
 
 if TYPE_CHECKING:
     from liftbridge.client import Ack, Message, StreamInfo

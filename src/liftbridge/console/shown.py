@@ -13,11 +13,10 @@ from typing import TypedDict
 from liftbridge.client import Message
 from liftbridge.client.filters import Filter as ServerFilter
 from liftbridge.console.answers import RefusedError
+from liftbridge.metadata.words import ADDED_HEADERS
 
 PREVIEW = 600
 """Bytes of a value, key or header in a list."""
-ADDED_HEADERS = frozenset({"subject", "reply"})
-"""The server adds them, and messages have both as fields."""
 
 
 def bytes_document(data: bytes, most: int | None = None) -> dict[str, object]:

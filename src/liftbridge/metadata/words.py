@@ -1,4 +1,4 @@
-"""Names of the server's own streams, for those who need nothing else: importing them takes no time.
+"""Names of the server's own streams and headers. Importing them takes no time.
 
 Tests: tests/metadata/test_metadata_validation.py.
 """
@@ -8,3 +8,6 @@ from __future__ import annotations
 ACTIVITY_STREAM = "__activity"
 CURSORS_STREAM = "__cursors"
 RESERVED_NAMES = frozenset({ACTIVITY_STREAM, CURSORS_STREAM})
+
+# The headers that the server adds to each message that it sends. The message has both as fields, too.
+ADDED_HEADERS = ("subject", "reply")

@@ -31,13 +31,13 @@ from liftbridge.metadata.model import Partition as PartitionModel
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.metadata.pausing import named_partition
+from liftbridge.metadata.words import ADDED_HEADERS
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
 from liftbridge.quantities import INT64_MAX
 
 EXPLAIN = "replicas.explain"
 
 # The server adds them to every message.
-_ADDED_HEADERS = ("subject", "reply")
 _Response = cluster_pb2.ExplainMessageResponse
 
 
@@ -152,7 +152,7 @@ def _read(log: Log, offset: int) -> _Response:
     copy.file, copy.position, header = batch[0].name, batch[1], parse_batch_header(batch[2])
     if frame:
         message = api_pb2.Message.FromString(frame[PREFIX_SIZE:])
-        headers = {name: value for name, value in message.headers.items() if name not in _ADDED_HEADERS}
+        headers = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
         found.message.CopyFrom(
             cluster_pb2.MessageFacts(
                 subject=message.subject,

@@ -15,13 +15,12 @@ from liftbridge._wire import ttl_of
 from liftbridge.broker.partitions.leading import Leading
 from liftbridge.log import BatchBuilder, Log
 from liftbridge.metadata.errors import invalid
+from liftbridge.metadata.words import ADDED_HEADERS
 from liftbridge.proto import api_pb2
 
 BATCH_BYTES = 256 << 10
 # The largest number of offsets that a partition may leave out between two messages.
 MOST_LEFT_OUT = 1 << 36
-# Headers that the server adds to what it sends.
-_ADDED = ("subject", "reply")
 
 
 def append_copies(
@@ -57,8 +56,8 @@ def append_copies(
 def _add(builder: BatchBuilder, message: api_pb2.Message) -> None:
     """Add a message to a batch, as its leader had stored it."""
     headers, ttl = b"", 0
-    if not all(name in _ADDED for name in message.headers):  # most messages have no others
-        own = {name: value for name, value in message.headers.items() if name not in _ADDED}
+    if not all(name in ADDED_HEADERS for name in message.headers):  # most messages have no others
+        own = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
         headers = api_pb2.Message(headers=own).SerializeToString(deterministic=True)
         ttl = max(ttl_of(name, value) for name, value in own.items())
     key = message.key or None

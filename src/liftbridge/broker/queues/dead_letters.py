@@ -25,6 +25,7 @@ from liftbridge.log import BatchBuilder
 from liftbridge.metadata.model import Stream, StreamSettings
 from liftbridge.metadata.operations import CreateStream
 from liftbridge.metadata.state import ClusterState
+from liftbridge.metadata.words import ADDED_HEADERS
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.rpc import StatusCode, rpc_error
@@ -34,7 +35,6 @@ SUFFIX = ".dead"
 HEADER = "Liftbridge-Dead-"
 # The size of the letters in a request or an answer. One letter may be larger.
 MAX_BYTES = 1 << 20
-_ADDED = ("subject", "reply")  # readers add these headers to each message
 # These would delay the letter for the workers of its stream, or let a restored one expire.
 _TIMES = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 
@@ -44,7 +44,7 @@ def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliver
     headers = {
         name: value
         for name, value in job.headers.items()
-        if name not in _ADDED and name.lower() not in _TIMES
+        if name not in ADDED_HEADERS and name.lower() not in _TIMES
     }
     about = {
         "Id": queue,
