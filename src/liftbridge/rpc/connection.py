@@ -101,7 +101,7 @@ class Connection:
         self._continuations = 0
         self._peer_initial_window = http2.DEFAULT_WINDOW
         self._no_table_due = False
-        self._turn = turn
+        self.turn = turn
         self._writer = Writer(turn, transport, account, self._note_sent, self._break)
         self.flow = Flow(
             self._writer,
@@ -208,7 +208,7 @@ class Connection:
             while not self._broken:
                 if isinstance(self._transport, trio.SocketStream):
                     fd = self._transport.socket.fileno()
-                    await read_ready(fd, partial(self._on_readable, fd), self._turn)
+                    await read_ready(fd, partial(self._on_readable, fd), self.turn)
                 else:
                     await self._read_by_itself()
                 while self._writer.size > self._most_unsent and not self._broken:
@@ -226,13 +226,13 @@ class Connection:
         more = True
         while more:
             received = await self._receive()
-            with self._turn:
+            with self.turn:
                 more = self._take(self._frames.frames(received)) if received else False
 
     def _on_readable(self, fd: int) -> bool:
         """Read once and handle the data. Returns whether to continue at once."""
         try:
-            count = self._frames.receive(fd, self._turn)
+            count = self._frames.receive(fd, self.turn)
         except OSError as error:
             log_broken(self.peer, error)
             count = 0
@@ -356,7 +356,9 @@ class Connection:
             self._waiting_for_room.unpark()
 
     def _note_sent(self) -> None:
-        self.pass_room_on()
+        # Tasks that fill each small gap would cut their data into ever smaller pieces.
+        if self._writer.queued <= self.limits.write_buffer // 2:
+            self.pass_room_on()
         if self._waiting_for_room:
             self._writer.awaited = True
 
