@@ -24,14 +24,16 @@ cdef enum:
     LOOK_NS = 1000000
     # The calls of `Turn.at_rest` are made after a pause of QUIET_NS, or after REST_NS without one.
     QUIET_NS = 100000
-    REST_NS = 2000000
-    # The longest spins: for a publisher, for another server, and for a sync.
-    SPIN_NS = 80000
-    REPLICA_SPIN_NS = 300000
+    REST_NS = 5000000
+    # The longest spins: for a publisher, for another server, and for a sync. They cover the answer of a process that
+    # has to be woken first. Otherwise two that have begun to sleep would never spin for each other again.
+    SPIN_NS = 200000
+    REPLICA_SPIN_NS = 600000
     SYNC_SPIN_NS = 400000
     LONGEST_BACKOFF = 63
     # A spin that ends so much too late has lost its processor to a busy process, which a sleeping poller would have
-    # preempted. So many waits follow without a spin.
+    # preempted. Up to so many waits follow without a spin. At first they are few, because the host of a virtual
+    # machine also takes a processor now and then, and sleeping does not help against that.
     DISPLACED_NS = 1000000
     DISPLACED_BACKOFF = 255
 
@@ -40,8 +42,9 @@ POLLER_POSSIBLE = bool(POLL_POSSIBLE)
 
 
 cdef struct Backoff:
-    int left   # waits without a spin
-    int waits  # how many they were after the last spin; 0 if that one has found an event
+    int left     # waits without a spin
+    int waits    # how many they were after the last spin; 0 if that one has found an event
+    int penalty  # how many they will be after the next spin that is displaced
 
 
 cdef class Rounds:
@@ -160,8 +163,10 @@ cdef class Rounds:
                 break
             sched_yield()
         if late >= DISPLACED_NS:
-            backoff.left = DISPLACED_BACKOFF
+            backoff.left = backoff.penalty
+            backoff.penalty = min(4 * backoff.penalty + 3, DISPLACED_BACKOFF)
         elif count:
+            backoff.penalty = backoff.penalty * 7 // 8
             backoff.waits = 0
         elif not self.trio_has_events:
             backoff.left = backoff.waits = min(2 * backoff.waits + 1, LONGEST_BACKOFF)

@@ -1,7 +1,7 @@
 """Sends NATS a copy of each message that a leader has stored directly (`direct_paths.py`).
 
 Other subscribers of the subject get these copies. The poller sends them together when it rests: while their
-messages are synced, or after two milliseconds at most. They stay here until a PONG shows that NATS has them.
+messages are synced, or after five milliseconds at most. They stay here until a PONG shows that NATS has them.
 If the connection is lost before, the next one sends them again.
 
 Invariants:
@@ -17,12 +17,15 @@ import logging
 
 import trio
 
-from liftbridge._wire import CopyQueue
+from liftbridge._wire import MAX_UNCONFIRMED_BYTES, CopyQueue
 from liftbridge.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.sockets import Turn
 
-# The pause before a PING, so that one confirms many copies.
-CONFIRM_SECONDS = 0.02
+# The pause before a PING, so that one confirms many copies. Each delays the messages that arrive meanwhile.
+CONFIRM_SECONDS = 0.1
+# After so many bytes the pause is shorter, so that the queue does not fill.
+MANY_BYTES = MAX_UNCONFIRMED_BYTES // 32
+CONFIRM_MANY_SECONDS = 0.02
 
 logger = logging.getLogger("liftbridge.nats.publishes")
 
@@ -43,12 +46,14 @@ class Copies(CopyQueue):
 
     async def run(self) -> None:
         """Have the copies confirmed, until cancelled."""
+        many = False
         while True:
             while not self.count:
                 self._confirmed.set()
                 self._added = trio.Event()
                 await self._added.wait()
-            await trio.sleep(CONFIRM_SECONDS)
+            await trio.sleep(CONFIRM_MANY_SECONDS if many else CONFIRM_SECONDS)
+            many = self.size >= MANY_BYTES
             await self._connection.wait_connected()
             await self._confirm()
             self._report_dropped()
