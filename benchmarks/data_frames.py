@@ -1,9 +1,9 @@
 """How fast a stream becomes a data frame, and how much memory that takes.
 
-The job is the same for all readers: the sum of `amount` in the JSON of all messages, by key. Each reader runs
-in a process of its own, and its result is checked. The time includes connecting and making the table, and not
-importing the library. The server is one of its own, and has the stream in the page cache. The script needs
-the group `test` of pyproject.toml.
+Most readers sum `amount` in the JSON of all messages, by key. Those without JSON take the seven default
+columns, and count the rows of each key. Each reader runs in a process of its own, and its result is checked.
+The time includes connecting and making the table, and not importing the library. The server is one of its
+own, and has the stream in the page cache. The script needs the group `test` of pyproject.toml.
 
     python benchmarks/data_frames.py [--rows 10000000] [--partitions 4] [--repeat 3] [--kafka-jars DIR]
 """
@@ -94,6 +94,21 @@ def with_duckdb(address: str, columns: list[str] | None = None) -> Sums:
     return dict(duckdb.sql("select key, sum(amount) from orders group by key").fetchall())
 
 
+def count_with_polars(address: str) -> Sums:
+    import polars
+
+    with sync.connect(address) as client:
+        return dict(polars.DataFrame(client.table(STREAM)).group_by("key").len().rows())
+
+
+def count_with_duckdb(address: str) -> Sums:
+    import duckdb
+
+    with sync.connect(address) as client:
+        duckdb.register("orders", client.table(STREAM))
+    return dict(duckdb.sql("select key, count(*) from orders group by key").fetchall())
+
+
 def with_loop(address: str) -> Sums:
     sums: Counter[bytes] = Counter()
     with sync.connect(address) as client:
@@ -106,6 +121,8 @@ def with_loop(address: str) -> Sums:
 
 # The libraries, and the function.
 READERS: dict[str, tuple[str, Callable[[str], Sums]]] = {
+    "Polars, without JSON": ("polars", count_with_polars),
+    "DuckDB, without JSON": ("duckdb", count_with_duckdb),
     "Polars, all 11 columns": ("polars", with_polars),
     "Polars, 2 columns": ("polars", functools.partial(with_polars, columns=["key", "amount"])),
     "DuckDB, all 11 columns": ("duckdb", with_duckdb),
@@ -135,12 +152,15 @@ def read(reader: str, address: str) -> tuple[Sums, Spent, float]:
 def measure(
     address: str, pid: int | None, options: argparse.Namespace, *, of_kafka: bool
 ) -> Iterator[list[str]]:
-    expected: Counter[bytes] = Counter()
+    counts, amounts = Counter[bytes](), Counter[bytes]()
     for row in range(100):  # keys and amounts repeat after so many rows
-        expected[KEYS[row % len(KEYS)]] += (row + 0.25) * len(range(row, options.rows, 100))
+        key, count = KEYS[row % len(KEYS)], len(range(row, options.rows, 100))
+        counts[key] += count
+        amounts[key] += (row + 0.25) * count
     for reader in READERS:
         if options.only not in reader or reader.startswith("Kafka") != of_kafka:
             continue
+        expected = counts if reader.endswith("without JSON") else amounts
         rates, costs, server_costs, peaks = [], [], [], []
         for _ in range(1 if reader.endswith("loop") else options.repeat):
             cpu = CpuMeter({"server": pid})

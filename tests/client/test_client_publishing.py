@@ -137,6 +137,23 @@ def test_publisher_releases_the_memory_of_acked_messages(shared, backend):
 
 
 @both_backends
+def test_an_unknown_ack_policy_is_refused_with_the_known_ones(shared, backend):
+    async def scenario():
+        async with lc.connect(shared.address) as client:
+            await client.create_stream(name := fresh())
+            refused = pytest.raises(ValueError, match=r"AckPolicy\.ALL, AckPolicy\.NONE, not 'all'")
+            with refused:
+                await client.publish(name, b"", ack_policy="all")
+            with refused:
+                await client.publish_to_subject(name, b"", ack_policy="all")
+            with refused:
+                await client.publisher(name, ack_policy="all").__aenter__()
+            assert await client.publish_to_subject(name, b"", ack_policy=int(lc.AckPolicy.NONE)) is None
+
+    run(backend, scenario)
+
+
+@both_backends
 def test_text_instead_of_bytes_is_refused(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:

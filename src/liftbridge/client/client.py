@@ -58,6 +58,7 @@ from liftbridge.client.values import (
     StopPosition,
     StreamInfo,
     ack_of,
+    ack_policy_of,
     wrong_type,
 )
 from liftbridge.client.whole_stream import WholeStream
@@ -322,6 +323,7 @@ class Client(TableCall, QueueMethods):
             MessageTooLargeError: the server refuses it for its size.
             PublishError: it was not stored for another reason.
         """
+        ack_policy = ack_policy_of(ack_policy)
         if deliver_at is not None:
             headers = delayed(deliver_at, headers)
         chosen = await choose_partition(self._router, stream, key, value, partition, partitioner)
@@ -381,6 +383,7 @@ class Client(TableCall, QueueMethods):
             DeadlineExceededError: no ack came in time; perhaps no stream records the subject.
             RpcError: as the server says; the message is not stored if it says so in an ack.
         """
+        ack_policy = ack_policy_of(ack_policy)
         try:
             request = api_pb2.PublishToSubjectRequest(
                 key=key,
@@ -431,6 +434,7 @@ class Client(TableCall, QueueMethods):
             at_least_once: send messages again whose acks were lost, also if servers of earlier versions may
                 store them twice.
         """
+        ack_policy = ack_policy_of(ack_policy)
         spans = spans_of(self._options)
         publisher = (Publisher if spans is None else partial(TracedPublisher, spans))(
             self._router,

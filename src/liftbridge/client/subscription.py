@@ -70,6 +70,7 @@ from liftbridge.client.values import (
     partition_of,
 )
 from liftbridge.grpc_messages import message_frame
+from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2
 
 if TYPE_CHECKING:
@@ -87,7 +88,6 @@ _PASSING = (
     StatusCode.RESOURCE_EXHAUSTED,  # the server has no room for the call now
 )
 _TELL_GAPS = {"liftbridge-gaps": "1"}
-LED_ELSEWHERE = "Server not partition leader"  # how the text begins when another server leads
 
 logger = logging.getLogger("liftbridge.client")
 

@@ -126,6 +126,17 @@ class Outgoing(NamedTuple):
     """None leaves it to the partitioner."""
 
 
+def ack_policy_of(given: AckPolicy) -> AckPolicy:
+    """Return the member for a policy or its number. Raises ValueError."""
+    if isinstance(given, AckPolicy):
+        return given
+    try:
+        return AckPolicy(given)
+    except ValueError:
+        known = ", ".join(f"AckPolicy.{each.name}" for each in AckPolicy)
+        raise ValueError(f"ack_policy is one of {known}, not {given!r}") from None
+
+
 def wrong_type(
     error: TypeError, value: object, key: object, headers: Mapping[str, object] | None
 ) -> TypeError:

@@ -60,6 +60,7 @@ from liftbridge.metadata.groups import check_ids
 from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import Stream, settings_of_request, subjects_of_request
 from liftbridge.metadata.validation import RESERVED_NAMES, belongs_to_servers, check_publish_subject, shown
+from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.rpc import (
     Frames,
@@ -190,7 +191,7 @@ class ApiServicer(api_grpc.APIServicer):
         if partition.state is not State.LEADING:
             status = ended(partition)
             if partition.state not in (State.FOLLOWING, State.MOVED):
-                text = f"Server not partition leader: {status.status.status_message}"
+                text = f"{LED_ELSEWHERE}: {status.status.status_message}"
                 status = rpc_error(StatusCode.FAILED_PRECONDITION, text)
             raise status
         response = api_pb2.FetchPartitionMetadataResponse()

@@ -37,7 +37,6 @@ from liftbridge.quantities import INT64_MAX
 
 EXPLAIN = "replicas.explain"
 
-# The server adds them to every message.
 _Response = cluster_pb2.ExplainMessageResponse
 
 

@@ -53,6 +53,7 @@ from liftbridge.metadata.model import (
 from liftbridge.metadata.operations import SetStreamReadonly
 from liftbridge.metadata.pausing import no_such_partition
 from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
+from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 
@@ -235,7 +236,7 @@ class Restoring:
         partition = self._streams.partition(name, number)
         if partition is None or partition.state is not State.LEADING:
             leader = stream.partitions[number].leader or "nobody"
-            text = f"Server not partition leader: {leader} leads partition {number} of stream {name!r}"
+            text = f"{LED_ELSEWHERE}: {leader} leads partition {number} of stream {name!r}"
             raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
         return partition
 
@@ -291,5 +292,5 @@ def _not_stored(partition: Partition, error: Exception) -> RpcFailedError:
 
 
 def _not_leading(partition: Partition) -> RpcFailedError:
-    text = f"Server not partition leader: {partition} has got another one"
+    text = f"{LED_ELSEWHERE}: {partition} has got another one"
     return rpc_error(StatusCode.FAILED_PRECONDITION, text)

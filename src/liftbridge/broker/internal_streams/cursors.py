@@ -54,6 +54,7 @@ from liftbridge.metadata.groups import Group
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM, shown
+from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.rpc import Metadata, RpcFailedError, StatusCode, rpc_error
 
 # The timeout of a call without a deadline.
@@ -281,9 +282,7 @@ class Cursors:
         except LookupError as error:
             raise rpc_error(StatusCode.INTERNAL, str(error)) from error
         except NotPartitionLeaderError as error:
-            raise rpc_error(
-                StatusCode.FAILED_PRECONDITION, f"Server not partition leader: {error}"
-            ) from error
+            raise rpc_error(StatusCode.FAILED_PRECONDITION, f"{LED_ELSEWHERE}: {error}") from error
 
     def _index(self, partition: Partition) -> CursorIndex:
         """Return the index for the current log of a partition that this server leads."""

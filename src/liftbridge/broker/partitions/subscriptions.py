@@ -36,6 +36,7 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.scans import Scan, scan_of
 from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
+from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2
 from liftbridge.rpc import Frames, Outlet, RpcFailedError, StatusCode, rpc_error
 
@@ -510,4 +511,4 @@ def interrupted(partition: Partition) -> RpcFailedError:
 def led_elsewhere(leader: str, name: str) -> RpcFailedError:
     """Return the status for a partition that another broker leads. Clients compare the first words."""
     who = f"{leader!r} leads" if leader else "nobody leads"
-    return rpc_error(StatusCode.FAILED_PRECONDITION, f"Server not partition leader: {who} {name}")
+    return rpc_error(StatusCode.FAILED_PRECONDITION, f"{LED_ELSEWHERE}: {who} {name}")

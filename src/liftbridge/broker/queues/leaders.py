@@ -27,6 +27,7 @@ from liftbridge.broker.parts import Parts
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.operation_format import decode_message
+from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
@@ -43,9 +44,7 @@ Handler = Callable[[Any], Awaitable[Message]]
 def is_temporary(error: RpcFailedError) -> bool:
     """Whether a request may succeed at the next leader."""
     status = error.status
-    return status.status_code is StatusCode.UNAVAILABLE or status.status_message.startswith(
-        "Server not partition leader"
-    )
+    return status.status_code is StatusCode.UNAVAILABLE or status.status_message.startswith(LED_ELSEWHERE)
 
 
 class Leaders:

@@ -31,10 +31,11 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.queues.holdings import Holdings
 from liftbridge.client.routing import Pauses, Router
-from liftbridge.client.subscription import LED_ELSEWHERE, RENEWAL, TRANSIENT
+from liftbridge.client.subscription import RENEWAL, TRANSIENT
 from liftbridge.client.values import StreamInfo
 from liftbridge.client.wakeups import Wakeup
 from liftbridge.grpc_messages import message_frame
+from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import queue_pb2
 
 logger = logging.getLogger("liftbridge.client")
