@@ -7,9 +7,10 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 COPY setup.py pyproject.toml MANIFEST.in README.md LICENSE /source/
 COPY src /source/src
-# The server may not write to its own files, so its modules are compiled here.
+# The server may not write to its own files, so its modules are compiled here. The image has no pip, so it
+# brings the library for backups to object storage.
 RUN python3 -m venv /opt/liftbridge \
- && /opt/liftbridge/bin/pip install --no-cache-dir /source \
+ && /opt/liftbridge/bin/pip install --no-cache-dir '/source[s3]' \
  && /opt/liftbridge/bin/pip uninstall --yes --quiet pip \
  && python3 -m compileall -q /opt/liftbridge/lib
 

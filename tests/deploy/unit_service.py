@@ -2,8 +2,8 @@
 
 The administrator writes LISTEN for `listen`, and NATS for `host` in the file of NATS. The service
 has the user, files, capabilities, socket families and memory rules of its unit. It has to report
-that it is ready, to answer where it listens, and to end with 0. Its ports are those of the package,
-so it needs a network of its own.
+that it is ready, to answer where it listens, to do what writes further files, and to end with 0. Its
+ports are those of the package, so it needs a network of its own.
 """
 
 import contextlib
@@ -17,7 +17,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from pods import INIT, PROGRAMS, SYSTEM_FILES, ip, other_user
+from pods import INIT, PROGRAMS, SYSTEM_FILES, ip, other_user, until
+
+from liftbridge.client import sync
 
 DEB = Path(__file__).parents[2] / "deploy" / "deb"
 FAMILIES = {"AF_UNIX": 1, "AF_INET": 2, "AF_INET6": 10, "AF_NETLINK": 16}
@@ -39,6 +41,20 @@ def write_files(directory, listen, nats):
         re.sub(r"(?m)^host: .*$", f"host: {nats}", (DEB / "files" / "nats-server.conf").read_text())
     )
     (directory / "cluster-secret").write_text("0123456789abcdef0123456789abcdef")
+
+
+def use(address):
+    """Searches, erasures and dead letters write files that a start does not."""
+    with sync.connect(address) as client:
+        client.create_stream("jobs", segment_max_bytes=200_000)
+        for number in range(8):
+            client.publish("jobs", bytes(90_000), key=b"%d" % number)
+        assert client.latest("jobs", key=b"0").offset == 0
+        client.cluster.delete_message("jobs", 0)
+        assert client.latest("jobs", key=b"0") is None
+        with client.queue("jobs", group="workers") as jobs:
+            next(iter(jobs)).reject("on trial")
+            until(lambda: client.cluster.queues("jobs", "workers")[0].dead == 1, "there is no dead letter")
 
 
 def main(listen="127.0.0.1:9292", nats="127.0.0.1"):
@@ -86,6 +102,7 @@ def main(listen="127.0.0.1:9292", nats="127.0.0.1"):
             hosts = ("127.0.0.1", "::1") if listen.startswith(":") else ("127.0.0.1",)
             for host in hosts:
                 socket.create_connection((host, port), timeout=SECONDS).close()
+            use(f"127.0.0.1:{port}")
             os.kill(service.pid, signal.SIGTERM)
             assert service.wait(SECONDS) == 0
         finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import shutil
 import urllib.request
 from typing import NamedTuple
@@ -321,6 +322,32 @@ def test_mirror_logs_in_with_files_of_the_server_and_needs_its_own_right(tmp_pat
             target.stop()
     files = [each.read_bytes() for each in target.data_dir.rglob("*") if each.is_file()]
     assert not any(token.encode() in each for each in [*files, target.log.encode()])
+
+
+def as_from_windows(text):
+    return codecs.BOM_UTF8 + text.replace(b"\n", b"\r\n")
+
+
+def test_mirror_logs_in_with_a_certificate_in_files_from_windows(tmp_path):
+    theirs = Files(tmp_path / "theirs")
+    needs = ("*, FetchMetadata", "*, ExportStream", "orders, Subscribe")
+    needs += tuple(f"orders, {action}" for action in ("CreateStream", "RecordSubject", "Publish"))
+    theirs.write_policy(*(f"p, copier, {each}" for each in needs))
+    pair = theirs.ca.issue_cert("copier@example.org", common_name="copier")
+    pems = {"ca": theirs.ca.cert_pem, "cert": pair.cert_chain_pems[0], "key": pair.private_key_pem}
+    for name, pem in pems.items():
+        (tmp_path / f"eu {name}.pem").write_bytes(as_from_windows(pem.bytes()))
+    with Server(tmp_path / "source", theirs.config()) as source:
+        entry = {"servers": [source.address], **{f"tls.{name}": f"eu {name}.pem" for name in pems}}
+        config = write_sources(file := tmp_path / "sources.yaml", eu=entry)
+        file.write_bytes(as_from_windows(file.read_bytes()))
+        there = theirs.api(source, "copier")
+        there.CreateStream(api_pb2.CreateStreamRequest(name="orders", subject="orders"), timeout=TIMEOUT)
+        publish(there, "orders", b"a")
+        with Server(tmp_path / "target", config) as target:
+            Operator(target).CreateMirror(stream="orders", source="eu")
+            wait_copied(target, "orders", 1)
+            assert [each[3] for each in content(target.api(), "orders")] == [b"a"]
 
 
 def test_source_may_be_the_released_version(tmp_path):
