@@ -7,7 +7,8 @@ import grpc
 import purerpc
 import pytest
 import trio
-from rpc_support import Api, RawApi, grpcio, length_prefixed, serve, uses_purerpc
+import trio.testing
+from rpc_support import Api, RawApi, RawClient, grpcio, length_prefixed, serve, uses_purerpc
 
 from liftbridge.proto import api_grpc, api_pb2, health_pb2
 from liftbridge.rpc import Frames, HealthServicer, Limits, RpcServer, StatusCode, raw_requests, rpc_error
@@ -86,6 +87,34 @@ async def test_coroutine_handler_can_send_responses(nursery):
         stream = client.method("PublishAsync")(iter(requests))
         responses = await trio.to_thread.run_sync(lambda: list(stream))
     assert [response.correlationId for response in responses] == [str(number) for number in range(100)]
+
+
+class FailsWhenCancelled(api_grpc.APIServicer):
+    """One task fails in the moment when the other is cancelled."""
+
+    def __init__(self):
+        self.begun = trio.Event()
+
+    async def PublishAsync(self, input_messages, request):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.sleep_forever)
+            try:
+                self.begun.set()
+                await trio.sleep_forever()
+            finally:
+                raise rpc_error(StatusCode.UNAVAILABLE, "call again")
+
+
+async def test_status_at_the_end_of_a_connection_is_no_defect(nursery, caplog):
+    api = FailsWhenCancelled()
+    server, port = await serve(nursery, api)
+    client = await RawClient.connect(port)
+    await client.call("PublishAsync", b"")
+    await api.begun.wait()
+    await client.stream.aclose()
+    while server.connections:  # noqa: ASYNC110
+        await trio.testing.wait_all_tasks_blocked()
+    assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
 @uses_purerpc

@@ -20,7 +20,7 @@ from purerpc import Cardinality
 from liftbridge.grpc_messages import message_frame
 
 from .context import CallContext, Frames, Request
-from .errors import Status, StatusCode, rpc_error, status_of
+from .errors import Status, StatusCode, failure_in, rpc_error, status_of
 from .headers import RequestHead
 from .inline_calls import Begin, InlineCall
 from .peer_calls import RawCall, RawHandler, RawService
@@ -210,8 +210,10 @@ class Method:
         try:
             with scope:
                 await work()
-        except Exception as error:
-            stream.finish(status_of(error) or self.defect(error, context.peer))
+        except BaseException as error:
+            if (failure := failure_in(error)) is None:
+                raise
+            stream.finish(status_of(failure) or self.defect(failure, context.peer))
         else:
             if scope.cancelled_caught:
                 stream.finish(stream.final_status or Status(StatusCode.DEADLINE_EXCEEDED, self.too_late))

@@ -10,6 +10,7 @@ Tests: tests/rpc/test_rpc_calls.py.
 from collections.abc import Iterator
 
 import purerpc
+import trio
 from purerpc import RpcFailedError, Status, StatusCode
 
 from liftbridge.metadata.errors import MetadataError
@@ -47,6 +48,17 @@ def status_of(error: BaseException) -> "Status | None":
         else:
             return None
     return statuses[0]
+
+
+def failure_in(error: BaseException) -> "Exception | None":
+    """Return what has gone wrong in a handler. None if it was only cancelled, or the program is to end.
+
+    A group may have both, if a task fails in the moment when the connection ends.
+    """
+    if isinstance(error, Exception):
+        return error
+    rest = error.split(trio.Cancelled)[1] if hasattr(error, "split") else None
+    return rest if isinstance(rest, Exception) else None
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:

@@ -113,4 +113,4 @@ class Sender:
                 return
             else:
                 await self._news.wait()
-        raise self._error
+        raise self._error.with_traceback(None)  # all calls of a queue may share it

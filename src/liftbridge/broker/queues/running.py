@@ -141,7 +141,7 @@ class RunningQueue:
         if not self.runs:
             self.end(self._why_ended())
             assert self.error is not None
-            raise self.error
+            raise self.error.with_traceback(None)  # all calls share it
 
     def end(self, error: RpcFailedError) -> None:
         """End all tasks and calls."""
