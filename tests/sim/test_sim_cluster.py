@@ -52,6 +52,11 @@ def test_permitted_losses_occur_in_simulations():
 
 
 @pytest.mark.slow
+def test_long_queue_gets_the_time_that_it_needs():
+    assert not run(667, "metadata").problem
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 def test_seed_reproduces_a_run(profile):
     one, other = (run(5, profile, digest=True, trace=True) for _ in range(2))

@@ -17,6 +17,7 @@ from __future__ import annotations
 import traceback
 import uuid
 from collections.abc import Callable
+from functools import partial
 from random import Random
 
 from liftbridge.metadata.broker_operations import Ended, RegisterBroker, UnfenceBroker
@@ -46,6 +47,7 @@ __all__ = ["PROFILES", "TURNS", "run"]
 
 KIND = "cluster"
 _HEALED = 10 * SECOND  # time to recover after all faults have ended
+_JOBS_IN_TIME = 3000  # a queue with more gets that time again for each so many
 _PLAYED = 3 * SECOND  # time to complete a running fault
 _LOOKS = 20 * MILLISECOND
 _FAILOVER = 2 * SECOND  # maximum time without acks when one of three brokers dies
@@ -439,6 +441,8 @@ class _Run:
             if where[0].int == 1:
                 self._publish(where)
         self._until(self._at_rest, "come to rest after a message")
+        for offset in range(_JOBS_IN_TIME, self.queue.end, _JOBS_IN_TIME):
+            self._until(partial(self.queue.has_read, offset), f"read the jobs of its queue up to {offset}")
         self._until(self.queue.is_finished, "finish the jobs of its queue")
         self._until(self._at_rest, "come to rest after the jobs")
         self.queue.check()

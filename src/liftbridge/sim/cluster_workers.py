@@ -97,6 +97,17 @@ class SimulatedQueue:
         running = [leader.core for leader in self._leaders.values() if leader.runs]
         return running[0] if len(running) == 1 else None
 
+    @property
+    def end(self) -> int:
+        """The offset after the last job. The cluster is at rest."""
+        (broker,) = self._cluster.leaders(self.where)
+        return broker.replicas[self.where].log.next_offset
+
+    def has_read(self, offset: int) -> bool:
+        """Whether the leader has read the messages below an offset."""
+        core = self._core()
+        return core is not None and core.state.next >= offset
+
     def is_finished(self) -> bool:
         """Whether the leader has no open jobs and no unread messages."""
         core = self._core()
