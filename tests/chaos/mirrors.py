@@ -271,6 +271,7 @@ class Run:
                 for partition in stream.partitions.values()
             )
 
+        self._say("waiting for three replicas in sync in each partition")
         for network in (self._source, self._target):
             until(partial(in_sync, network), self._patience)
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+import grpc
 import pytest
-from calls import create, publish, publish_many
+from calls import create, publish, publish_many, refused
 from harness import Server
 from mirroring import content, problem, stored_form, wait_copied, write_sources
 from operating import Operator
@@ -39,6 +42,20 @@ def test_mirror_changes_its_leader_and_is_promoted_on_all_replicas(tmp_path):
 def three(tmp_path):
     with Servers(tmp_path, 3) as servers:
         yield servers
+
+
+def test_server_that_is_down_costs_a_mirror_no_replica(tmp_path):
+    # The cluster is its own source, so that three servers are enough.
+    config = write_sources(file := tmp_path / "eu.yaml", eu={"servers": ["127.0.0.1:1"]})
+    with Servers(tmp_path, 3, config) as three:
+        write_sources(file, eu={"servers": [three[0].address]})
+        create(three[0].api(), "orders", replicationFactor=3)
+        three[2].stop()
+        mirror = partial(Operator(three[0]).CreateMirror, stream="copy", source="eu", source_stream="orders")
+        with refused(grpc.StatusCode.INVALID_ARGUMENT, "without 1 that is down; lower it or try again"):
+            mirror()
+        three[2].start()
+        assert until(mirror).replication_factor == 3
 
 
 def test_unclean_election_stops_only_the_mirrors_that_have_lost_messages(three, tmp_path):

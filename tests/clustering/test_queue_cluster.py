@@ -27,6 +27,21 @@ def next_leader(servers, old, stream):
     return servers.named(until(lambda: described(other, stream).leader.replace(old.server_id, "")))
 
 
+def test_dead_letters_do_not_wait_for_a_server_that_is_down(tmp_path):
+    with Servers(tmp_path, 3, CONFIG) as servers:
+        api = servers[0].api()
+        until(lambda: len(described(api, "__cursors").isr) == 3)
+        create(api, "s", replicationFactor=3)
+        publish_many(api, "s", [b"x"], ackPolicy=api_pb2.ALL)
+        servers[2].stop()
+        leader = servers.leader_of("s")
+        with until(lambda: Worker(leader.api(), "s")) as worker:
+            worker.jobs(1)
+            worker.settle(reject=[pb.Failure(offset=0)])
+            wait_figures(api, "s", dead_letters=1)
+        leader.wait_log("when all are up, run `liftbridge cluster replicas s.dead 3`")
+
+
 def test_jobs_keep_their_state_when_leaders_are_frozen_and_killed(tmp_path):
     with Servers(tmp_path, 3, CONFIG) as servers:
         api = servers.any_api()

@@ -112,7 +112,7 @@ async def test_status_at_the_end_of_a_connection_is_no_defect(nursery, caplog):
     await client.call("PublishAsync", b"")
     await api.begun.wait()
     await client.stream.aclose()
-    while server.connections:  # noqa: ASYNC110
+    while server.connections:
         await trio.testing.wait_all_tasks_blocked()
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
 

@@ -96,13 +96,14 @@ def check_more_subjects(subjects: Sequence[str], settings: StreamSettings, names
         _check_answers(subject, settings)
 
 
-def resolve_replication_factor(requested: int, brokers: int, marked: int = 0) -> int:
+def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, down: int = 0) -> int:
     """Return the number of replicas of each partition of a new stream.
 
     Arguments:
         requested: as in the request: 0 means 1, -1 means every broker.
         brokers: number of brokers that take new partitions.
         marked: number of brokers that do not, because an operator drains or removes them.
+        down: number of those that do not, because they are stopping, dead or starting.
 
     Raises MetadataError INVALID_ARGUMENT for any other number below 1, or one above the number of brokers.
     """
@@ -116,9 +117,11 @@ def resolve_replication_factor(requested: int, brokers: int, marked: int = 0) ->
         )
     if requested > brokers:
         without = f", without {marked} that operators have drained or are removing" if marked else ""
+        without += f", without {down} that {'are' if down > 1 else 'is'} down" if down else ""
+        advice = "try again when all are up" if down else "add brokers"
         raise invalid(
             f"replicationFactor {requested} is more than the {brokers} "
-            f"broker{'s' if brokers > 1 else ''} of the cluster{without}; lower it or add brokers"
+            f"broker{'s' if brokers > 1 else ''} of the cluster{without}; lower it or {advice}"
         )
     return requested or 1
 

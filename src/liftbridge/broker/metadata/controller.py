@@ -56,6 +56,7 @@ from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.raft_node import BusyError, NotLeadingError, RaftNode
 from liftbridge.metadata import operations
 from liftbridge.metadata.broker_operations import RegisterBroker
+from liftbridge.metadata.brokers import BrokerState
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.features import check_level, is_known
 from liftbridge.metadata.model import NO_MORE, Guarantees, Mirror, Stream, StreamSettings
@@ -528,7 +529,8 @@ class Controller:
                 "no broker accepts new partitions: each is fenced, drained or being removed",
             )
         marked = sum(broker.alive and broker.marked for broker in self.state.brokers.values())
-        replicas = resolve_replication_factor(replication_factor, len(brokers), marked)
+        down = self.planned_brokers - len(brokers)
+        replicas = resolve_replication_factor(replication_factor, len(brokers), marked, down)
         # A broker that has just died stays active until its session expires.
         reached = [broker for broker in brokers if broker == self.broker or self._reaches(broker)]
         if len(reached) >= replicas:
@@ -540,6 +542,12 @@ class Controller:
         """The brokers that accept partitions. This is only this server while none is registered."""
         brokers = self.state.brokers.values()
         return [broker.id for broker in brokers if broker.serves] if brokers else [self.broker]
+
+    @property
+    def planned_brokers(self) -> int:
+        """How many brokers accept partitions when all are up."""
+        brokers = self.state.brokers.values()
+        return max(1, sum(each.state is not BrokerState.REMOVED and not each.marked for each in brokers))
 
     async def delete_stream(self, name: str) -> Stream:
         """Delete a stream for a client.

@@ -57,7 +57,7 @@ class Creation:
             raise MetadataError(MetadataCode.FAILED_PRECONDITION, f"no mirror was created: {text}") from error
         self._check_room(definition.partitions)
         await self._controller.refresh()
-        servers = max(1, len(self._controller.serving_brokers))
+        servers = self._controller.planned_brokers  # one that is down now must not cost a replica for ever
         # Under another name, it would get the messages of its original after a promotion.
         own = request.subject or ("" if request.stream == original else request.stream)
         subjects = (own,) if own else subjects_of_request(definition)

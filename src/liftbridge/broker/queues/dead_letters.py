@@ -11,6 +11,7 @@ Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.p
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -37,6 +38,8 @@ HEADER = "Liftbridge-Dead-"
 MAX_BYTES = 1 << 20
 # These would delay the letter for the workers of its stream, or let a restored one expire.
 _TIMES = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
+
+logger = logging.getLogger("liftbridge.queues")
 
 
 def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliveries: int) -> bytes:
@@ -97,8 +100,9 @@ class DeadLetters:
         return self._leaders.state.streams.get(of.name + SUFFIX)
 
     async def create_stream(self, of: Stream) -> Stream:
-        """Return the dead-letter stream of a stream. A new one is as safe as that stream."""
+        """Return the dead-letter stream of a stream. A new one is as safe as that stream, if it can be."""
         controller, name = self._leaders.controller, of.name + SUFFIX
+        wanted = len(of.partitions[0].target)
 
         def creation(state: ClusterState) -> CreateStream | None:
             if name in state.streams:
@@ -107,7 +111,7 @@ class DeadLetters:
                 state,
                 name=name,
                 subject=f"{self._subject.decode()}.{of.stream_id.hex}",
-                replication_factor=min(len(of.partitions[0].target), len(controller.serving_brokers) or 1),
+                replication_factor=min(wanted, len(controller.serving_brokers) or 1),
                 partitions=1,
                 settings=StreamSettings(
                     compact_enabled=False,
@@ -119,9 +123,15 @@ class DeadLetters:
                 ),
             )
 
-        if name not in controller.state.streams:
-            await controller.change(creation)
-        return controller.state.stream(name)
+        created = name not in controller.state.streams and await controller.change(creation) is not None
+        stream = controller.state.stream(name)
+        if created and (replicas := len(stream.partitions[0].target)) < wanted:
+            logger.warning(
+                "stream %s has %d replicas instead of %d, because dead letters do not wait for servers that "
+                "are down; when all are up, run `liftbridge cluster replicas %s %d`",
+                *(name, replicas, wanted, name, wanted),
+            )
+        return stream
 
     async def ask(self, stream: Stream, request: pb.LettersRequest) -> pb.LettersAnswer:
         """Send a request to the leader of a dead-letter stream."""
