@@ -48,6 +48,9 @@ __all__ = [
     "UnsupportedError",
 ]
 
+# How the text of a status begins if another server leads. Clients of the original compare it, too.
+LED_ELSEWHERE = "Server not partition leader"
+
 
 class StatusCode(enum.IntEnum):
     """The status codes of gRPC."""

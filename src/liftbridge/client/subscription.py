@@ -35,6 +35,7 @@ import anyio.lowlevel
 
 from liftbridge.client.connection import Call
 from liftbridge.client.errors import (
+    LED_ELSEWHERE,
     ClientClosedError,
     ConsumerReplacedError,
     DeadlineExceededError,
@@ -70,7 +71,6 @@ from liftbridge.client.values import (
     partition_of,
 )
 from liftbridge.grpc_messages import message_frame
-from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2
 
 if TYPE_CHECKING:

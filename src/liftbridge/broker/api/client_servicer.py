@@ -54,13 +54,13 @@ from liftbridge.broker.partitions.subscriptions import (
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.quotas.publishing import PacedCall
+from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.grpc_messages import message_frame
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.groups import check_ids
 from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import Stream, settings_of_request, subjects_of_request
 from liftbridge.metadata.validation import RESERVED_NAMES, belongs_to_servers, check_publish_subject, shown
-from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.rpc import (
     Frames,

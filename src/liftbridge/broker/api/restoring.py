@@ -40,6 +40,7 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
+from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.log import LogError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.mirrors import refuse_mirror
@@ -53,7 +54,6 @@ from liftbridge.metadata.model import (
 from liftbridge.metadata.operations import SetStreamReadonly
 from liftbridge.metadata.pausing import no_such_partition
 from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
-from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 

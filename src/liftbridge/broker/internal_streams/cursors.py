@@ -48,13 +48,13 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 from liftbridge.broker.internal_streams.publisher import InternalPublisher, NotStoredError
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.groups import Group
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM, shown
-from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.rpc import Metadata, RpcFailedError, StatusCode, rpc_error
 
 # The timeout of a call without a deadline.

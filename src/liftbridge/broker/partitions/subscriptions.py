@@ -34,9 +34,9 @@ import trio
 from liftbridge.broker.partitions.frame_cache import FrameCache, Read
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.scans import Scan, scan_of
+from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
-from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2
 from liftbridge.rpc import Frames, Outlet, RpcFailedError, StatusCode, rpc_error
 

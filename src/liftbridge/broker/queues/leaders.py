@@ -24,10 +24,10 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
 from liftbridge.broker.parts import Parts
+from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.operation_format import decode_message
-from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error

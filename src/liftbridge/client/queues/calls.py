@@ -19,6 +19,7 @@ import anyio
 from liftbridge.client.background import protected
 from liftbridge.client.connection import Call, Connection
 from liftbridge.client.errors import (
+    LED_ELSEWHERE,
     NotFoundError,
     RpcError,
     StatusCode,
@@ -35,7 +36,6 @@ from liftbridge.client.subscription import RENEWAL, TRANSIENT
 from liftbridge.client.values import StreamInfo
 from liftbridge.client.wakeups import Wakeup
 from liftbridge.grpc_messages import message_frame
-from liftbridge.metadata.words import LED_ELSEWHERE
 from liftbridge.proto import queue_pb2
 
 logger = logging.getLogger("liftbridge.client")
