@@ -58,6 +58,7 @@ MIRROR = "mirror"
 ORDERS, TRIMMED = "orders", "trimmed"
 MOST_PARTITIONS = 4
 BURST = 20  # messages that a publisher sends at once
+BURST_SECONDS = 5.0
 
 PROFILE = "mirrors"
 
@@ -186,15 +187,20 @@ class Run:
             each.result()
 
     def _publish(self, server: harness.Server, over: threading.Event) -> None:
-        """Publish through one server, and connect again after each error."""
-        while not over.wait(0.2):
-            with self._source.client(server) as api, contextlib.suppress(grpc.RpcError):
-                while not over.wait(self._pause):
-                    sent = {each.correlationId: each for each in (self._message() for _ in range(BURST))}
-                    for response in api.PublishAsync(iter(sent.values()), timeout=5):
-                        if not response.HasField("asyncError"):
-                            each = sent[response.ack.correlationId]
-                            self._acked[each.stream, each.partition, response.ack.offset] = each.value
+        """Publish through one server. Now and then grpcio never ends a call, so each has a thread."""
+        while not over.wait(self._pause):
+            burst = threading.Thread(target=self._publish_burst, args=(server,), daemon=True)
+            burst.start()
+            burst.join(4 * BURST_SECONDS)
+            self.counts["calls that grpcio never ended"] += burst.is_alive()
+
+    def _publish_burst(self, server: harness.Server) -> None:
+        sent = {each.correlationId: each for each in (self._message() for _ in range(BURST))}
+        with self._source.client(server) as api, contextlib.suppress(grpc.RpcError):
+            for response in api.PublishAsync(iter(sent.values()), timeout=BURST_SECONDS):
+                if not response.HasField("asyncError"):
+                    each = sent[response.ack.correlationId]
+                    self._acked[each.stream, each.partition, response.ack.offset] = each.value
 
     def _message(self) -> api_pb2.PublishRequest:
         number = next(self._numbers)

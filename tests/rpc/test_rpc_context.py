@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+import trio.testing
 from hyperframe.frame import DataFrame, HeadersFrame, WindowUpdateFrame
 from rpc_support import length_prefixed, serve
 
@@ -37,7 +38,8 @@ async def start(nursery, connect, api, **limits):
     _, port = await serve(nursery, api, limits=Limits(**limits))
     client = await connect(port)
     stream_id = await client.call("PublishAsync", b"first", end=False)
-    await client.until(lambda frame: isinstance(frame, DataFrame))  # its task has answered, and waits again
+    await client.until(lambda frame: isinstance(frame, DataFrame))
+    await trio.testing.wait_all_tasks_blocked()  # its task has answered, and waits again
     return client, stream_id
 
 
