@@ -149,6 +149,7 @@ def test_an_unknown_ack_policy_is_refused_with_the_known_ones(shared, backend):
             with refused:
                 await client.publisher(name, ack_policy="all").__aenter__()
             assert await client.publish_to_subject(name, b"", ack_policy=int(lc.AckPolicy.NONE)) is None
+            assert await client.publish(name, b"", ack_policy="1") is not None  # as from the environment
 
     run(backend, scenario)
 

@@ -131,8 +131,8 @@ def ack_policy_of(given: AckPolicy) -> AckPolicy:
     if isinstance(given, AckPolicy):
         return given
     try:
-        return AckPolicy(given)
-    except ValueError:
+        return AckPolicy(int(given))
+    except (TypeError, ValueError):
         known = ", ".join(f"AckPolicy.{each.name}" for each in AckPolicy)
         raise ValueError(f"ack_policy is one of {known}, not {given!r}") from None
 
