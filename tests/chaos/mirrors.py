@@ -189,10 +189,16 @@ class Run:
     def _publish(self, server: harness.Server, over: threading.Event) -> None:
         """Publish through one server. Now and then grpcio never ends a call, so each has a thread."""
         while not over.wait(self._pause):
-            burst = threading.Thread(target=self._publish_burst, args=(server,), daemon=True)
+            burst = threading.Thread(target=self._try_burst, args=(server,), daemon=True)
             burst.start()
             burst.join(4 * BURST_SECONDS)
             self.counts["calls that grpcio never ended"] += burst.is_alive()
+
+    def _try_burst(self, server: harness.Server) -> None:
+        try:
+            self._publish_burst(server)
+        except Exception as error:  # such as an ack for no message; it would end only this thread
+            self.findings.append(f"a publisher through {server.server_id} has failed: {error!r}")
 
     def _publish_burst(self, server: harness.Server) -> None:
         sent = {each.correlationId: each for each in (self._message() for _ in range(BURST))}
