@@ -41,7 +41,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 import queues_clients as clients
-from harness import Nats, Server, free_port
+from harness import Nats, Server
+from ports import free_port
 from servers import until
 from tables import machine_line, spread, table
 

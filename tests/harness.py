@@ -1,6 +1,6 @@
 """A real liftbridge server as a child process, for tests of every kind.
 
-Ports are chosen by the system at the first start and kept over restarts, as clients remember them.
+Ports come from `ports.py` at the first start. They are kept over restarts, as clients remember them.
 """
 
 from __future__ import annotations
@@ -9,9 +9,7 @@ import contextlib
 import json
 import os
 import re
-import secrets
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -22,6 +20,7 @@ from typing import Any, NamedTuple
 
 import grpc
 import yaml
+from ports import free_port
 from starter import AVAILABLE, Process, Starter
 
 from liftbridge.nats.embedded import find_nats_server
@@ -29,6 +28,7 @@ from liftbridge.processes import OWN_GROUP
 from liftbridge.proto import api_pb2
 
 START_SECONDS = 90.0
+ANY_PORT = "127.0.0.1:0"
 SAID_LAST = 300  # lines
 SERVING = re.compile(r"serving clients on ([\d.]+):(\d+) as server (\S+)")
 NATS_UP = re.compile(r"the embedded NATS server listens on (nats://\S+)")
@@ -80,14 +80,6 @@ class Done(NamedTuple):
     def documents(self) -> list[Any]:
         """What it printed with --json."""
         return [json.loads(line) for line in self.out.splitlines()]
-
-
-def free_port() -> int:
-    """A port that nobody listens on. It is below those that the system gives to whoever asks for any."""
-    while True:
-        port = 20_000 + secrets.randbelow(12_000)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
 
 
 def freeze(pid: int) -> None:
@@ -191,7 +183,7 @@ class Server:
         self.data_dir = directory / "data"
         # A server has cursors by default. Most tests need none, and many count streams, files or operations.
         self.config = {
-            "listen": "127.0.0.1:0",
+            "listen": ANY_PORT,
             "clustering.raft.bootstrap.seed": True,
             "cursors.stream.partitions": 0,
             **(config or {}),
@@ -241,8 +233,10 @@ class Server:
         config = dict(self.config)
         if self.grpc_port:
             config["listen"] = self.address
+        elif config.get("listen") == ANY_PORT:
+            config["listen"] = f"127.0.0.1:{free_port()}"
         if self.embedded:
-            port = self.nats_url.rpartition(":")[2] or "-1"
+            port = self.nats_url.rpartition(":")[2] or free_port()
             nats_file = self.directory / "nats.conf"
             nats_file.write_text(f"host: 127.0.0.1\nport: {port}\nmax_pending: 512MB\n{self.nats_config}\n")
             config["nats.embedded.config"] = str(nats_file)
@@ -374,6 +368,8 @@ class Nats:
         ports.mkdir(parents=True, exist_ok=True)
         for old in ports.iterdir():
             old.unlink()
+        if self.port < 0:
+            self.port = free_port()
         file = self.directory / "nats-server.conf"
         file.write_text(f"host: 127.0.0.1\nport: {self.port}\nports_file_dir: {ports}\n{self.config}\n")
         self.process = subprocess.Popen(

@@ -23,10 +23,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from calls import NatsClient
-from harness import START_SECONDS, Nats, free_port
+from harness import START_SECONDS, Nats
 from nats.errors import Error
 from nats.js.api import AckPolicy, ConsumerConfig, StorageType, StoreCompression
 from nats.js.errors import NotFoundError
+from ports import free_port
 
 from chaos.clients import Scene
 from chaos.file_damage import Damage, Globs

@@ -16,7 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import grpc
-from harness import Server, free_port
+from harness import Server
+from ports import free_port
 from servers import Servers, described, metadata, until
 
 from chaos.clients import Scene, at_work, piece, produce_all, read_anywhere

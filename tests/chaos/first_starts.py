@@ -12,7 +12,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from harness import Nats, Server, free_port
+from harness import Nats, Server
+from ports import free_port
 from servers import metadata, until
 
 from .network import joined

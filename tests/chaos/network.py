@@ -15,7 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from harness import Nats, Server, free_port
+from harness import Nats, Server
+from ports import free_port
 from servers import Servers
 
 from .machine import Machine, build

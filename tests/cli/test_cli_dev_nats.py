@@ -5,6 +5,7 @@ import threading
 
 import pytest
 from harness import Nats, Server
+from ports import free_port
 from test_cli_dev import Dev
 
 from liftbridge.cli.dev_nats import running_nats
@@ -45,9 +46,7 @@ def test_embedded_nats_of_another_cluster_is_refused(tmp_path):
 
 
 def test_port_without_listener_has_no_nats_server():
-    with socket.create_server(("127.0.0.1", 0)) as closed:
-        port = closed.getsockname()[1]
-    assert running_nats(port, NAMESPACE) is None
+    assert running_nats(free_port(), NAMESPACE) is None
     assert running_nats(0, NAMESPACE) is None
 
 

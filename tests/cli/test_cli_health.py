@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from calls import TIMEOUT, create, publish
 from cli_support import cli
-from harness import free_port
 from operating import Operator
+from ports import free_port
 from servers import Servers, until
 
 from liftbridge.proto import api_pb2

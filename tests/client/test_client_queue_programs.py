@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 from calls import TIMEOUT
-from harness import Server, free_port, run_command
+from harness import Server, run_command
+from ports import free_port
 from queue_support import counted, filled
 from servers import until
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -14,6 +13,7 @@ from calls import TIMEOUT, fresh, publish, read_all, until
 from gufo.liftbridge.client import LiftbridgeClient
 from gufo.liftbridge.error import ErrorAlreadyExists, ErrorNotFound
 from gufo.liftbridge.types import AckPolicy, StartPosition
+from ports import free_port
 
 HELPER = Path(__file__).with_name("gufo_helper_user.py")
 
@@ -245,8 +245,7 @@ def test_test_helper_of_gufo_starts_this_server(tmp_path):
     """It uses the flags and configuration file of the original server."""
     nats_config = tmp_path / "nats.conf"
     nats_config.write_text("host: 127.0.0.1\nport: -1\n")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     liftbridge = Path(sysconfig.get_path("scripts")) / "liftbridge"
     done = subprocess.run(
         [sys.executable, HELPER, liftbridge, address],

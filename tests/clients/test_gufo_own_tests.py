@@ -3,7 +3,6 @@
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from calls import TIMEOUT
+from ports import free_port
 
 CONFTEST = Path(__file__).with_name("gufo_own_conftest.py")
 # Each of those that need a server; the others are about the client alone.
@@ -35,8 +35,7 @@ def test_tests_of_gufo_liftbridge_pass(tmp_path, gufo_tests):
     (tmp_path / "pytest.ini").write_text("[pytest]\n")
     nats_config = tmp_path / "nats.conf"
     nats_config.write_text("host: 127.0.0.1\nport: -1\n")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        broker = f"127.0.0.1:{probe.getsockname()[1]}"
+    broker = f"127.0.0.1:{free_port()}"
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-v", "-p", "no:cacheprovider", "test_client.py"],
         cwd=tmp_path,

@@ -2,7 +2,7 @@
 
 import sys
 
-import harness
+import ports
 import pytest
 from calls import NatsClient
 from conformance_calls import Api
@@ -74,4 +74,4 @@ def command_line(tmp_path):
 @pytest.fixture
 def free_port():
     """A port that nobody listens on."""
-    return harness.free_port()
+    return ports.free_port()

@@ -4,7 +4,6 @@ import contextlib
 import importlib
 import json
 import re
-import socket
 import subprocess
 import urllib.parse
 import urllib.request
@@ -15,6 +14,7 @@ import yaml
 from calls import create, publish, until
 from deploy_tools import DEPLOY, program, run
 from harness import Server
+from ports import free_port
 
 MONITORING = DEPLOY / "monitoring"
 ALERTS = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
@@ -63,9 +63,7 @@ class Prometheus:
     """A Prometheus that scrapes one server."""
 
     def __init__(self, directory: Path, target: str) -> None:
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{free.getsockname()[1]}"
+        self.address = f"127.0.0.1:{free_port()}"
         scrape = {"job_name": "liftbridge", "static_configs": [{"targets": [target]}]}
         config = {
             "global": {"scrape_interval": "200ms", "scrape_timeout": "200ms", "evaluation_interval": "200ms"},

@@ -23,9 +23,10 @@ from calls import (
     take,
     until,
 )
-from harness import Server, free_port
+from harness import Server
 from mirroring import column, content, problem, wait_copied, write_sources
 from operating import Operator
+from ports import free_port
 from secured import Files
 from servers import described
 

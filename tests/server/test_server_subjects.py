@@ -6,8 +6,9 @@ from contextlib import contextmanager
 
 import pytest
 from calls import NatsClient, create, fresh, publish, publish_by_nats, read_all, until
-from harness import Nats, Server, free_port
+from harness import Nats, Server
 from nats_connections import reload
+from ports import free_port
 
 from liftbridge.client import InvalidArgumentError, sync
 
