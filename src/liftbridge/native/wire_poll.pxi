@@ -6,7 +6,8 @@
 #
 # Waking a processor takes about as long as storing a message. So while a publisher sends each message right after the
 # last ack, the poller spins before it sleeps, and yields to other processes meanwhile. After a spin without an event it
-# sleeps at once, for twice as many waits as the last time. So other publishers and slow disks cost little.
+# sleeps at once, for twice as many waits as the last time. So other publishers and slow disks cost little. Events undo
+# that only slowly: a leader gets the reports of its followers soon, also if the next message is far away.
 
 cdef extern from "native/poll.h" nogil:
     int POLL_POSSIBLE
@@ -43,7 +44,7 @@ POLLER_POSSIBLE = bool(POLL_POSSIBLE)
 
 cdef struct Backoff:
     int left     # waits without a spin
-    int waits    # how many they were after the last spin; 0 if that one has found an event
+    int waits    # how many they were after the last spin in vain; each event that a spin finds makes it smaller
     int penalty  # how many they will be after the next spin that is displaced
 
 
@@ -167,7 +168,7 @@ cdef class Rounds:
             backoff.penalty = min(4 * backoff.penalty + 3, DISPLACED_BACKOFF)
         elif count:
             backoff.penalty = backoff.penalty * 7 // 8
-            backoff.waits = 0
+            backoff.waits = backoff.waits * 7 // 8
         elif not self.trio_has_events:
             backoff.left = backoff.waits = min(2 * backoff.waits + 1, LONGEST_BACKOFF)
             self.direct = False
