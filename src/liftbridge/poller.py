@@ -7,6 +7,8 @@ the poller calls them one after another when their sockets have something (`nati
 Whatever the readers of a round cause is sent when the round ends (`liftbridge.sockets`), so many clients that
 each send one message cost one send to NATS.
 
+In a server, the poller also does the waiting for a while after each message (`Poller.may_stay`).
+
 Invariants:
 * A socket leaves the poller before `read_ready` returns or raises, and so before it is closed.
 * Readers run one at a time and wait for nothing. What one raises is raised by its own `read_ready`.
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable, Sized
 from typing import Any
 
@@ -31,6 +34,9 @@ from liftbridge.sockets import Turn
 
 # Without a poller each reader waits for its own socket. The variable is for tests of that.
 POSSIBLE = POLLER_POSSIBLE and not os.environ.get("LIFTBRIDGE_NO_POLLER")
+
+# A longer time would cost an idle server a step of the poller in each pass of Trio's loop.
+STAY_SECONDS = 0.1
 
 OnReadable = Callable[[], bool]
 """Reads what a socket has without waiting; returns whether to go on."""
@@ -64,6 +70,10 @@ class TrioLoop:
         """Whether no other task runs in this pass of the loop. Such tasks are not `ready` any more."""
         return not self._pass.f_locals["batch"]
 
+    def until_timer(self) -> float:
+        """Return the seconds until the next deadline of a cancel scope."""
+        return self._next_deadline() - self._now()
+
     def timer_is_due(self) -> bool:
         """Whether the deadline of a cancel scope has passed."""
         return self._next_deadline() <= self._now()
@@ -78,7 +88,14 @@ def trio_loop() -> TrioLoop | None:
 
 
 class Poller(Rounds):
-    """The sockets and pipes of one event loop."""
+    """The sockets and pipes of one event loop.
+
+    Attributes:
+        may_stay: whether it may wait for data in the place of Trio's loop. Trio never sees all tasks blocked
+            then, which mock clocks need.
+    """
+
+    may_stay = False
 
     async def run_rounds(self) -> None:
         """Call readers until cancelled."""
@@ -87,8 +104,22 @@ class Poller(Rounds):
             while True:
                 await trio.lowlevel.wait_readable(self.fileno())
                 self.run(loop if loop is not None and loop.is_last_task() else None)
+                if self.may_stay and loop is not None:
+                    await self._stay(loop)
         finally:
             self.close()
+
+    async def _stay(self, loop: TrioLoop) -> None:
+        """Do the waiting while messages keep coming, so that none is delayed by a pass of Trio's loop."""
+        until = time.monotonic() + STAY_SECONDS
+        while (left := until - time.monotonic()) > 0:
+            await trio.lowlevel.checkpoint()
+            if not loop.is_last_task():
+                had_data = self.run(None)
+            else:
+                had_data = self.run(loop, 0 if len(loop.ready) else min(left, loop.until_timer()))
+            if had_data:
+                until = time.monotonic() + STAY_SECONDS
 
 
 _poller: trio.lowlevel.RunVar[Poller | None] = trio.lowlevel.RunVar("liftbridge poller")
@@ -104,6 +135,13 @@ def current_poller() -> Poller | None:
         if poller is not None:
             trio.lowlevel.spawn_system_task(poller.run_rounds)
         return poller
+
+
+def allow_staying() -> None:
+    """Let the poller of this event loop wait in the place of Trio's loop."""
+    poller = current_poller()
+    if poller is not None:
+        poller.may_stay = True
 
 
 def allow_spinning() -> None:

@@ -257,6 +257,65 @@ async def test_spins_in_vain_become_rare(pair, monkeypatch):
 
 
 @needs_poller
+async def test_answers_that_come_soon_do_not_excuse_spins_in_vain(pair, monkeypatch):
+    """A leader gets a report soon after each message, and then nothing for long."""
+    monkeypatch.setattr(poller, "usable_processors", lambda: 2)
+    poller.allow_spinning()
+    ours, theirs = pair
+    turn = Turn()
+
+    def on_readable():
+        turn.linger()
+        received = ours.recv(1)
+        if received == b"m":
+            theirs.send(b"r")
+        return received != b"."
+
+    async with trio.open_nursery() as readers:
+        readers.start_soon(read_ready, ours.fileno(), on_readable, turn)
+        for _ in range(200):
+            theirs.send(b"m")
+            await trio.testing.wait_all_tasks_blocked()
+        theirs.send(b".")
+    assert current_poller().spins <= 40
+
+
+@needs_poller
+async def test_staying_poller_lets_timers_threads_and_other_sockets_through(pair, monkeypatch):
+    monkeypatch.setattr(poller, "STAY_SECONDS", 3600.0)
+    poller.allow_staying()
+    ours, theirs = pair
+    sender, received = trio.open_memory_channel(10)
+
+    def on_readable():
+        sender.send_nowait(ours.recv(1))
+        return True
+
+    one, other = trio.socket.socketpair()
+    with one, other:
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(read_ready, ours.fileno(), on_readable, Turn())
+            for _ in range(3):
+                tasks.start_soon(trio.to_thread.run_sync, lambda: (time.sleep(0.01), theirs.send(b"x")))
+                assert await received.receive() == b"x"
+                await trio.sleep(0.01)
+                tasks.start_soon(one.send, b"y")
+                assert await other.recv(1) == b"y"
+            tasks.cancel_scope.cancel()
+
+
+@needs_poller
+async def test_poller_stops_staying_without_data(nursery, pair):
+    poller.allow_staying()
+    ours, theirs = pair
+    nursery.start_soon(read_ready, ours.fileno(), lambda: bool(ours.recv(1)), Turn())
+    theirs.send(b"x")
+    with trio.fail_after(10):
+        await trio.sleep(0.01)
+        await trio.testing.wait_all_tasks_blocked()
+
+
+@needs_poller
 async def test_no_spin_under_a_quota_of_less_than_two_processors(pair, monkeypatch):
     monkeypatch.setattr(poller, "usable_processors", lambda: 1.5)
     poller.allow_spinning()

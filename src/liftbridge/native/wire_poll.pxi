@@ -102,17 +102,26 @@ cdef class Rounds:
         del self.readers[fd]
         poll_remove(self.set, fd)
 
-    def run(self, loop) -> None:
-        """Call readers until Trio has something to do, or none has had data for IDLE_NS.
+    def run(self, loop, double patience=0) -> bool:
+        """Call readers until Trio has something to do, or none has had data for IDLE_NS. Returns whether one had.
 
-        `loop` is a `poller.TrioLoop`. If it is None, there is only one round.
+        `loop` is a `poller.TrioLoop`. If it is None, there is only one round. Otherwise the first round waits for
+        `patience` seconds, or until Trio has events.
         """
         cdef int[64] fds
-        cdef long long now, looked = poll_now(), rested = looked
-        cdef int count = poll_readable(self.set, fds)
+        cdef long long now, looked, rested
+        cdef int count
         ready = None if loop is None else loop.ready
         self.trio_set = -1 if loop is None else loop.fileno
         self.trio_has_events = self.lingers = False
+        if patience > 0:
+            with nogil:
+                count = poll_wait(self.set, fds, <long> (patience * 1e9), self.trio_set, &self.trio_has_events)
+        else:
+            count = poll_readable(self.set, fds)
+        if not count:
+            return False
+        looked = rested = poll_now()
         while count:
             self.call(fds, count)
             now = poll_now()
@@ -127,6 +136,7 @@ cdef class Rounds:
                 looked = now
             count = self.wait(fds, QUIET_NS if self.resting and not self.lingers else IDLE_NS)
         self.rest()
+        return True
 
     cdef int wait(self, int* fds, long ns) noexcept:
         """Return the number of readable descriptors. It is 0 after `ns`, or if only Trio has events."""
