@@ -11,12 +11,14 @@ import threading
 
 import anyio
 import anyio.lowlevel
+import hpack
 import pytest
 from client_support import both_backends, in_thread, run
 
 import liftbridge.client as lc
 from liftbridge import http2
 from liftbridge.client.connection import open_connection
+from liftbridge.client.header_blocks import BlockDecoder
 
 OK = b"\x88\x0f\x10\x10application/grpc"  # :status 200 and the content type, as literals
 TRAILERS_OK = b"\x00\x0bgrpc-status\x010"
@@ -319,3 +321,36 @@ def test_calls_wait_when_the_stream_limit_is_reached(backend):
 
     with Peer() as peer:
         run(backend, scenario)
+
+
+def test_same_header_block_means_other_headers_after_the_table_has_changed():
+    encoder, decoder = hpack.Encoder(), BlockDecoder(1000)
+    blocks = []
+    for status in "000555":
+        blocks.append(encoder.encode({"grpc-status": status}))
+        assert decoder.decode(blocks[-1]) == {"grpc-status": status}
+    assert blocks[2] == blocks[5]
+
+
+@both_backends
+def test_single_messages_return_their_windows(backend):
+    async def scenario():
+        async with connected(peer, stream_window=65536) as connection, anyio.create_task_group() as tasks:
+            call = await connection.call("Subscribe")
+            sender, taken = anyio.create_memory_object_stream(1)
+            call.on_messages = lambda messages: sender.send_nowait(messages) or True
+            tasks.start_soon(call.receive)
+            peer.send(headers(OK))
+            with sender, taken:
+                for number in range(3):
+                    await anyio.wait_all_tasks_blocked()
+                    peer.send(message(bytes([number]) * 5995))
+                    assert await taken.receive() == [bytes([number]) * 5995]
+            tasks.cancel_scope.cancel()
+            await connection.flushed()
+
+    with Peer() as peer:
+        run(backend, scenario)
+        update = (http2.WINDOW_UPDATE, 0, 1, (18_000).to_bytes(4, "big"))
+        with peer._arrived:
+            assert peer._arrived.wait_for(lambda: update in peer.frames, 20)

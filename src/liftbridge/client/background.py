@@ -30,7 +30,11 @@ from liftbridge.client.errors import ClientClosedError
 
 
 class Background:
-    """A group of tasks that any task may open and close: `async with Background() as tasks`."""
+    """A group of tasks that any task may open and close: `async with Background() as tasks`.
+
+    Attributes:
+        now: the `current_clock` of its event loop.
+    """
 
     def __init__(self) -> None:
         self._group: anyio.abc.TaskGroup | None = None
@@ -39,6 +43,7 @@ class Background:
         self._failure: Exception | None = None
         self._task: object = None  # asyncio keeps only weak references to tasks
         self._loop: object = None
+        self.now = current_clock()
 
     async def __aenter__(self) -> Background:
         self._loop = _running_loop()
@@ -137,6 +142,17 @@ def for_signals(function: Callable[[], object]) -> Callable[[], object]:
     return partial(loop.run_sync_soon if is_trio else loop.call_soon_threadsafe, function)
 
 
+def current_clock() -> Callable[[], float]:
+    """Return `anyio.current_time` for the running event loop. It is faster, and works outside of tasks."""
+    if sniffio.current_async_library() == "trio":
+        import trio
+
+        return trio.lowlevel.current_clock().current_time
+    import asyncio
+
+    return asyncio.get_running_loop().time
+
+
 def _running_loop() -> object:
     """What is the same object as long as the same event loop runs."""
     if sniffio.current_async_library() == "trio":
@@ -159,4 +175,4 @@ def _start(work: Callable[[], Coroutine[Any, Any, None]]) -> object:
     return asyncio.ensure_future(work())
 
 
-__all__ = ["Background", "Job", "for_signals", "protected"]
+__all__ = ["Background", "Job", "current_clock", "for_signals", "protected"]

@@ -343,7 +343,7 @@ class Client(TableCall, QueueMethods):
         options = self._options
         producer = None
         if ack_policy is not AckPolicy.NONE and await self._router.takes_numbers():
-            producer = self._producers.take(stream, chosen)
+            producer = self._producers.take(stream, chosen, self._router.tasks.now())
         attempt_timeout = timeout or options.ack_timeout
         repeats = at_least_once or (producer is not None and timeout is None)
         ack = await publish_one(
@@ -359,7 +359,7 @@ class Client(TableCall, QueueMethods):
             stream=stream,
         )
         if producer is not None:
-            self._producers.put_back(stream, chosen, producer)
+            self._producers.put_back(stream, chosen, producer, self._router.tasks.now())
         return ack
 
     @with_send_span("subject")

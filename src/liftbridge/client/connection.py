@@ -1,8 +1,9 @@
 """One HTTP/2 connection to a server, and the gRPC calls on it. It uses anyio, so it runs on Trio and asyncio.
 
-Two tasks own a connection: the reader parses frames and passes their contents to the calls, and only the
-writer sends. A third task checks whether a silent server still responds. `liftbridge.http2` parses the
-frames. docs/networking.md explains why neither purerpc's client nor h2 is used.
+Two tasks own a connection: the reader parses frames and passes their contents to the calls, and the writer
+sends. A message that comes alone needs neither (`direct_socket.py`). A third task checks whether a silent
+server still responds. `liftbridge.http2` parses the frames. docs/networking.md explains why neither purerpc's
+client nor h2 is used.
 
 Invariants:
 - The window of the connection is renewed when data arrives, and the window of a call when its reader takes
@@ -18,7 +19,6 @@ from __future__ import annotations
 
 import ssl
 import struct
-import urllib.parse
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import NoReturn
@@ -27,11 +27,11 @@ import anyio
 import anyio.abc
 from anyio.abc import SocketAttribute
 from anyio.streams.tls import TLSAttribute
-from hpack import Decoder, HPACKError
 
 from liftbridge import http2
-from liftbridge.client.background import protected
+from liftbridge.client.background import current_clock, protected
 from liftbridge.client.credentials import Credentials
+from liftbridge.client.direct_socket import DirectSocket
 from liftbridge.client.errors import (
     ResponseTooLargeError,
     RpcError,
@@ -42,6 +42,7 @@ from liftbridge.client.errors import (
     UnavailableError,
     from_status,
 )
+from liftbridge.client.header_blocks import BlockDecoder, is_grpc, method_headers, status_error
 from liftbridge.client.options import Options
 from liftbridge.client.socket_errors import ONLY_TLS, is_alert, is_tls, other_protocol, words
 from liftbridge.client.wakeups import Wakeup
@@ -55,31 +56,22 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 _POLITE_INTERVAL = 310.0
 _LATE = 0.5  # seconds by which a task wakes up late when the program blocks the event loop
 _SHORTEST_SILENCE = 1.0  # seconds without a byte before a missing answer is blamed on the connection
-_READ_SIZE = 256 * 1024
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
+_LAST_ID = http2.MAX_STREAM_ID - 2
 # Calls that last until the client ends them.
 _LASTING = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
 _CHUNK = 256 * 1024  # of one call at a time, so that calls take turns
 _TAKE = 64 * 1024  # messages a reader gets at once
 _TAKE_IN_TURN = 32 * 1024  # bytes that `Call.on_messages` gets; more is worth waking a task
+_WORTH_AN_UPDATE = 1 << 20  # of the connection's window
 _LENGTH = struct.Struct(">L")
+# A frame's length and kind, its flags and its call; then the prefix of its message.
+_SINGLE = struct.Struct(">IBIBI")
 
 # What a transport raises when its connection is gone.
 _BROKEN = (OSError, anyio.BrokenResourceError, anyio.ClosedResourceError)
-
-# What an HTTP status without a gRPC status means, as gRPC defines it. Proxies send such answers.
-_STATUS_OF_HTTP = {
-    "400": StatusCode.INTERNAL,
-    "401": StatusCode.UNAUTHENTICATED,
-    "403": StatusCode.PERMISSION_DENIED,
-    "404": StatusCode.UNIMPLEMENTED,
-    "429": StatusCode.UNAVAILABLE,
-    "502": StatusCode.UNAVAILABLE,
-    "503": StatusCode.UNAVAILABLE,
-    "504": StatusCode.UNAVAILABLE,
-}
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
     ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
@@ -128,7 +120,8 @@ class Call:
         self._ahead = 0  # bytes of `_inbound` whose window is given back already
         self._window_owed = 0
         self.on_messages: Callable[[list[bytes]], bool] | None = None
-        """Takes a few messages as soon as they are read, while `receive` waits; False to leave them to it."""
+        """Takes a few messages as soon as they are read, while `receive` waits; False to leave them to it.
+        It may run outside of a task."""
         self.is_idle: Callable[[], bool] | None = None
         """Says that the call expects nothing now, so that a silent server needs no PING."""
         self._arrived: anyio.Event | None = None
@@ -223,6 +216,19 @@ class Call:
             self._give_back_ahead()
         elif not self._hand_over():
             self._wake()
+
+    def take_single(self, message: bytes) -> bool:
+        """As `feed`, for a whole message that `on_messages` takes now. False: nothing has happened."""
+        if (
+            self.on_messages is None
+            or not self._needed
+            or self._inbound
+            or len(message) > self._connection.options.max_message_bytes
+            or not self.on_messages([message])
+        ):
+            return False
+        self._give_back(PREFIX_SIZE + len(message))
+        return True
 
     def _wake(self) -> None:
         if self._arrived is not None:
@@ -376,11 +382,13 @@ class Connection:
         """Calls that wait for room to send."""
         self._tls_failed = False
         self._transport = transport
+        self._socket = DirectSocket(transport)
+        self._now = current_clock()
         head = {":method": "POST", ":scheme": scheme, ":authority": address}
         self._head = b"".join(http2.literal(name, value) for name, value in head.items())
         self._credentials = credentials
         self._frames = http2.FrameReader(_MAX_FRAME_SIZE)
-        self._decoder = Decoder(max_header_list_size=_MAX_HEADER_BLOCK)
+        self._decoder = BlockDecoder(_MAX_HEADER_BLOCK)
         self._calls: dict[int, Call] = {}
         self._lasting: set[int] = set()  # those of the calls that do not end soon
         self._next_id = 1
@@ -399,8 +407,9 @@ class Connection:
         self._sent = Wakeup()
         self._wake = anyio.Event()
         self._settled = anyio.Event()
+        self._has_settings = False
         self._slot = Wakeup()
-        self.last_received = anyio.current_time()
+        self.last_received = self._now()
         """When any byte has come from the server last, on anyio's clock."""
         self._last_wanted = self.last_received  # when there were no calls last, as far as the keep-alive saw
         self._scope = anyio.CancelScope()
@@ -493,20 +502,46 @@ class Connection:
 
     async def _receive(self) -> None:
         """Handle what the server sends until it closes the connection. Raises as the transport does."""
-        while True:
-            self._take(await self._transport.receive(_READ_SIZE))
+        await self._socket.read(self._take)
 
     def _take(self, received: bytes) -> None:
-        self.last_received = anyio.current_time()
-        if not self._settled.is_set() and is_alert(received):
+        self.last_received = self._now()
+        if self._take_single(received):
+            return
+        if not self._has_settings and is_alert(received):
             self._tls_failed = True
             self.close(ONLY_TLS)
             return
-        if not self._settled.is_set() and (other := other_protocol(received)):
+        if not self._has_settings and (other := other_protocol(received)):
             self.close(other)
             return
         for kind, flags, call_id, payload in self._frames.frames(received):
             self._handle(kind, flags, call_id, payload)
+
+    def _take_single(self, received: bytes) -> bool:
+        """Take a short way if a read is one DATA frame with one message. False: nothing has happened."""
+        size = len(received)
+        if not _SINGLE.size <= size <= _TAKE_IN_TURN or self._block is not None or self._frames.pending:
+            return False
+        length_and_kind, flags, call_id, compressed, length = _SINGLE.unpack_from(received)
+        call, payload = self._calls.get(call_id), PREFIX_SIZE + length
+        if (
+            call is None
+            or flags
+            or compressed
+            or length_and_kind != payload << 8 | http2.DATA
+            or length != size - _SINGLE.size
+            or not call.take_single(received[_SINGLE.size :])
+        ):
+            return False
+        self._give_back(payload)
+        return True
+
+    def _give_back(self, size: int) -> None:
+        self._window_owed += size
+        if self._window_owed >= _WORTH_AN_UPDATE:
+            self.write(http2.window_update(0, self._window_owed))
+            self._window_owed = 0
 
     async def _write(self) -> None:
         while True:
@@ -578,7 +613,7 @@ class Connection:
             if self.lost is not None or self.draining:
                 reason = self.lost or f"the server at {self.address} is stopping"
                 raise UnavailableError(StatusCode.UNAVAILABLE, reason)
-            if self._next_id >= http2.MAX_STREAM_ID - 2:
+            if self._next_id >= _LAST_ID:
                 self.draining = True
                 continue
             if method in _LASTING and not self.has_room(lasting=False):
@@ -588,24 +623,45 @@ class Connection:
             if len(self._calls) < self._max_calls:
                 break
             await self._slot.wait()
+        block = self._header_block(method, timeout, token)
+        block += b"".join(http2.literal(name, value) for name, value in metadata.items())
+        self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, self._next_id, block))
+        return self._add_call(method, token, token_is_new)
+
+    def _header_block(self, method: str, timeout: float | None, token: str) -> bytes:
+        block = self._head + method_headers(method, timeout)  # pseudo-headers come first
+        return block + http2.literal(HEADER, f"Bearer {token}") if token else block
+
+    def _add_call(self, method: str, token: str, token_is_new: bool) -> Call:
         call = Call(self, self._next_id, method, self._peer_window)
         call.token, call.token_is_new = token, token_is_new
         self._next_id += 2
         self._calls[call.id] = call
         if method in _LASTING:
             self._lasting.add(call.id)
-        block = self._head + http2.literal(
-            ":path", method if method.startswith("/") else f"/proto.API/{method}"
-        )
-        if timeout is not None:
-            block += http2.literal("grpc-timeout", _timeout(timeout))
-        # Pseudo-headers come first.
-        block += _REGULAR_HEADERS
-        if token:
-            block += http2.literal(HEADER, f"Bearer {token}")
-        block += b"".join(http2.literal(name, value) for name, value in metadata.items())
-        self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call.id, block))
         return call
+
+    def _ask_at_once(self, method: str, request: bytes, timeout: float) -> Call | None:
+        """Open a call and send its only request in one write. None if something has to be waited for."""
+        size, call_id = PREFIX_SIZE + len(request), self._next_id
+        token = ("", True) if self._credentials is None else self._credentials.at_hand()
+        if (
+            token is None
+            or self.lost is not None
+            or self.draining
+            or call_id >= _LAST_ID
+            or len(self._calls) >= self._max_calls
+            or size > min(self._peer_frame_size, self._peer_window, self.send_room())
+        ):
+            return None
+        self.send_window -= size
+        self.write_now(
+            http2.frame(
+                http2.HEADERS, http2.END_HEADERS, call_id, self._header_block(method, timeout, token[0])
+            )
+            + http2.frame(http2.DATA, http2.END_STREAM, call_id, message_frame(request))
+        )
+        return self._add_call(method, *token)
 
     async def unary(
         self,
@@ -628,11 +684,13 @@ class Connection:
         Raises:
             RpcError: as `from_status` makes it.
         """
+        told = timeout - margin
+        call = None if metadata else self._ask_at_once(method, request, told)  # the timer is set afterwards
         with anyio.move_on_after(timeout):
             try:
-                return await self._answer(method, request, timeout - margin, metadata)
+                return await (self._ask(method, request, told, metadata) if call is None else _answer(call))
             except TokenRefusedError:
-                return await self._answer(method, request, timeout - margin, metadata)
+                return await self._ask(method, request, told, metadata)
         text = f"{method}: no answer from {self.address} in {timeout:g} s"
         if len(self._calls) >= self._max_calls:
             text += (
@@ -641,17 +699,10 @@ class Connection:
             )
         raise from_status(StatusCode.DEADLINE_EXCEEDED, text)
 
-    async def _answer(
-        self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str]
-    ) -> bytes:
+    async def _ask(self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str]) -> bytes:
         with await self.call(method, timeout, metadata) as call:
             await call.send(message_frame(request), last=True)
-            messages: list[bytes] = []
-            while more := await call.receive():
-                messages += more
-            if len(messages) != 1:
-                raise from_status(StatusCode.INTERNAL, f"{method} was answered {len(messages)} times")
-            return messages[0]
+            return await _answer(call)
 
     def forget(self, call: Call) -> None:
         """The call has ended."""
@@ -674,13 +725,21 @@ class Connection:
         self._out_size += len(frames)
         self._wake.set()
 
+    def write_now(self, frames: bytes) -> None:
+        """As `write`, for frames that somebody waits for. They need no task if the writer is idle."""
+        count = 0 if self._out_size else self._socket.write(frames)
+        self._sent_size += count
+        if count < len(frames):
+            self.write(frames[count:])
+
     def write_data(self, call_id: int, data: memoryview, *, last: bool) -> None:
         """Append DATA frames; the caller has reserved the room."""
         size, step = len(data), self._peer_frame_size
+        write = self.write_now if size <= step else self.write
         for position in range(0, size or 1, step):  # the end may come without data
             end = min(position + step, size)
             flags = http2.END_STREAM if last and end == size else 0
-            self.write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
+            write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
 
     def send_room(self) -> int:
         """How many bytes of DATA may be written now: the lesser of window and buffer."""
@@ -714,10 +773,7 @@ class Connection:
 
     def _on_data(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         size = len(payload)
-        self._window_owed += size
-        if self._window_owed >= 1 << 20:
-            self.write(http2.window_update(0, self._window_owed))
-            self._window_owed = 0
+        self._give_back(size)
         call = self._calls.get(call_id)
         if call is None:
             return  # it was cancelled
@@ -743,20 +799,15 @@ class Connection:
 
     def _on_header_block(self) -> None:
         assert self._block is not None
-        try:
-            # Whoever it is for: the compression state depends on it.
-            headers = dict(self._decoder.decode(bytes(self._block)))
-        except (HPACKError, IndexError, TypeError, ValueError) as error:
-            raise ConnectionFailure(
-                ErrorCode.COMPRESSION_ERROR, f"headers cannot be decoded: {error}"
-            ) from None
+        # Whoever it is for: the compression state depends on it.
+        headers = self._decoder.decode(bytes(self._block))
         self._block = None
         call = self._calls.get(self._block_call)
         if call is None:
             return
         if self._block_flags & http2.END_STREAM:
             self._end(call, headers)
-        elif headers.get(":status") != "200" or not _is_grpc(headers):
+        elif headers.get(":status") != "200" or not is_grpc(headers):
             self.reset(call)
             self._end(call, headers)
         else:
@@ -765,7 +816,7 @@ class Connection:
     def _end(self, call: Call, trailers: dict[str, str]) -> None:
         """The server has ended a call; its trailers tell how."""
         head = self._heads.get(call.id, trailers)
-        error = _status_error(head, trailers)
+        error = status_error(head, trailers)
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
             self._credentials.note_refusal(call.token)
             if not call.token_is_new or call.id in self._heads:  # it was valid when the call began
@@ -786,8 +837,9 @@ class Connection:
         if flags & http2.ACK:
             return
         settings = dict(http2.parse_settings(payload))
-        if not self._settled.is_set():
+        if not self._has_settings:
             settings.setdefault(http2.SETTINGS_MAX_CONCURRENT_STREAMS, http2.MAX_STREAM_ID)  # no limit
+            self._has_settings = True
             self._settled.set()
         for name, value in settings.items():
             if name == http2.SETTINGS_MAX_FRAME_SIZE:
@@ -835,6 +887,17 @@ class Connection:
         elif (call := self._calls.get(call_id)) is not None:
             call.send_window += increment
             call.wake_sender()
+
+
+async def _answer(call: Call) -> bytes:
+    """Return the only response of a call, and leave the call."""
+    with call:
+        messages: list[bytes] = []
+        while more := await call.receive():
+            messages += more
+    if len(messages) != 1:
+        raise from_status(StatusCode.INTERNAL, f"{call.method} was answered {len(messages)} times")
+    return messages[0]
 
 
 async def open_connection(
@@ -901,41 +964,3 @@ def split_address(address: str) -> tuple[str, int]:
     if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f"the address {address!r} is not of the form host:port")
     return host, int(port)
-
-
-_REGULAR_HEADERS = (
-    http2.literal("te", "trailers")
-    + http2.literal("content-type", "application/grpc")
-    + http2.literal("user-agent", "liftbridge-python")
-)
-
-
-def _timeout(seconds: float) -> str:
-    """A grpc-timeout: at most eight digits and a unit. Never 0, which would be over before it began."""
-    milliseconds = max(1, round(seconds * 1000))
-    return f"{milliseconds}m" if milliseconds < 100_000_000 else f"{min(round(seconds), 99_999_999)}S"
-
-
-def _is_grpc(headers: dict[str, str]) -> bool:
-    return headers.get("content-type", "").startswith("application/grpc")
-
-
-def _status_error(head: dict[str, str], trailers: dict[str, str]) -> RpcError | None:
-    """What the end of a response means, None for OK."""
-    text = urllib.parse.unquote(trailers.get("grpc-message", ""))
-    status = trailers.get("grpc-status", "")
-    if status.isdecimal():
-        number = int(status)
-        if number == 0:
-            return None
-        if number > StatusCode.UNAUTHENTICATED:
-            return from_status(StatusCode.UNKNOWN, f"unknown gRPC status {number}: {text}")
-        return from_status(StatusCode(number), text, may_have_run=http2.NOT_RUN not in trailers)
-    if head.get(":status", "200") != "200" or not _is_grpc(head):
-        http_status = head.get(":status", "none")
-        return from_status(
-            _STATUS_OF_HTTP.get(http_status, StatusCode.UNKNOWN),
-            f"a proxy or another kind of server has answered, not Liftbridge: HTTP status {http_status}, "
-            f"content-type {head.get('content-type')!r}; check the address, and the proxy if there is one",
-        )
-    return from_status(StatusCode.INTERNAL, "the response ends without a status")

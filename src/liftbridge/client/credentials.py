@@ -62,16 +62,23 @@ class Credentials:
         """Credentials for an event loop in another thread, where the function may not be called."""
         return Credentials(self._source if isinstance(self._source, (str, Path)) else self._token)
 
-    async def current(self) -> tuple[str, bool]:
-        """Return the token for a new call, and whether it comes from the source just now.
-
-        Raises UnauthenticatedError when the function gives none.
-        """
+    def at_hand(self) -> tuple[str, bool] | None:
+        """As `current`, but None if the function has to be called."""
         if isinstance(self._source, str):
             return self._token, True
         if isinstance(self._source, Path):
             looked = self._look(self._source)
             return self._token, looked
+        return None if self._refused or not self._token else (self._token, False)
+
+    async def current(self) -> tuple[str, bool]:
+        """Return the token for a new call, and whether it comes from the source just now.
+
+        Raises UnauthenticatedError when the function gives none.
+        """
+        if (token := self.at_hand()) is not None:
+            return token
+        assert callable(self._source)
         async with self._turn:
             asked = self._refused or not self._token
             if asked:

@@ -82,7 +82,7 @@ class Leaders:
 
         Raises ClientClosedError.
         """
-        now = anyio.current_time()
+        now = self._pool.tasks.now()
         known = self._stream(stream, now)
         if now >= known.due:
             self._ask_soon(stream, known)

@@ -19,8 +19,6 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
-import anyio
-
 from liftbridge.client.connection import Connection
 from liftbridge.client.errors import RpcError
 from liftbridge.client.publish_future import PublishFuture
@@ -58,7 +56,7 @@ class Producer:
     def __init__(self) -> None:
         self.id = secrets.randbits(64) or 1
         self.next = 0
-        self.used = anyio.current_time()
+        self.used = -math.inf
 
     def next_fields(self) -> Callable[[float], bytes]:
         """Give its number to a message that is sent alone. The result is called for each attempt, with the
@@ -93,19 +91,19 @@ class Producers:
     def __init__(self) -> None:
         self._idle: dict[tuple[str, int], list[Producer]] = {}
 
-    def take(self, stream: str, partition: int) -> Producer:
+    def take(self, stream: str, partition: int, now: float) -> Producer:
         """Return a producer for one message."""
         idle = self._idle.get((stream, partition))
         if idle:
             producer = idle.pop()
-            if producer.used + _LONGEST_IDLE > anyio.current_time():
+            if producer.used + _LONGEST_IDLE > now:
                 return producer
             idle.clear()  # the others are older
         return Producer()
 
-    def put_back(self, stream: str, partition: int, producer: Producer) -> None:
+    def put_back(self, stream: str, partition: int, producer: Producer, now: float) -> None:
         """Its message was acked. After an error, nobody knows its next number, so it is not used again."""
-        producer.used = anyio.current_time()
+        producer.used = now
         if len(self._idle) >= _MOST_PARTITIONS:
             self._idle.clear()
         self._idle.setdefault((stream, partition), []).append(producer)

@@ -40,9 +40,12 @@ class Pool:
         self._locks: dict[str, anyio.Lock] = {}
         self._closed = False
 
-    def has(self, address: str) -> bool:
-        """Whether `get` returns at once."""
-        return self._with_room(address, lasting=False) is not None
+    def at_hand(self, address: str, *, lasting: bool = False) -> Connection | None:
+        """As `get`, but None if there is no such connection yet."""
+        self.tasks.check_loop()
+        if self._closed:
+            raise ClientClosedError("the client is closed: use it inside of its `async with` block")
+        return self._with_room(address, lasting=lasting)
 
     async def get(self, address: str, *, lasting: bool = False) -> Connection:
         """Return a connection that takes calls; `lasting` ones, such as subscriptions, leave room for others.
@@ -52,10 +55,7 @@ class Pool:
             TlsError: TLS with it failed.
             ClientClosedError: the client is closed.
         """
-        self.tasks.check_loop()
-        if self._closed:
-            raise ClientClosedError("the client is closed: use it inside of its `async with` block")
-        connection = self._with_room(address, lasting=lasting)
+        connection = self.at_hand(address, lasting=lasting)
         if connection is not None:
             return connection
         async with self._locks.setdefault(address, anyio.Lock()):

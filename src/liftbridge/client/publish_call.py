@@ -105,24 +105,24 @@ async def publish_one(
     Raises:
         RpcError: as told by `Client.publish`.
     """
-    pauses = Pauses(retry_timeout, pause)
-    numbered = request
+    began, left = router.tasks.now(), retry_timeout
+    pauses = Pauses(retry_timeout, pause, began)
     leader = None
     if stream is not None and policy is AckPolicy.NONE:
         router.leaders.avoid(stream)
     elif stream is not None and fields is not None:
         leader = router.leaders.connection(stream, partition)
     while True:
-        connection, began = None, anyio.current_time()
-        if fields is not None:
-            numbered = request + fields(began)
+        numbered = request if fields is None else request + fields(began)
+        connection = leader or router.connection_at_hand()
         try:
-            with anyio.fail_after(pauses.left):
-                connection = leader or await router.any_connection()
-                began = anyio.current_time()
-                attempt_timeout = min(timeout, pauses.left)
-                margin = min(_MARGIN, attempt_timeout / 10)
-                answer = await connection.unary("Publish", numbered, attempt_timeout, margin=margin)
+            if connection is None:
+                with anyio.fail_after(left):
+                    connection = await router.any_connection()
+                began, left = anyio.current_time(), pauses.left
+            attempt_timeout = min(timeout, left)
+            margin = min(_MARGIN, attempt_timeout / 10)
+            answer = await connection.unary("Publish", numbered, attempt_timeout, margin=margin)
             return _acknowledged(api_pb2.PublishResponse.FromString(answer), policy, partition)
         except TlsError:
             raise
@@ -130,7 +130,6 @@ async def publish_one(
             sent = sent or (connection is not None and error.may_have_run and not passes_soon(error))
             failure: RpcError = error
         except TimeoutError:
-            sent = sent or connection is not None
             failure = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "no server answered in time")
         again = _may_be_sent_again(
             failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None
@@ -143,6 +142,7 @@ async def publish_one(
         leader = None
         if not again or not await pauses.wait():
             raise _publish_error(failure, sent=sent) from failure
+        began, left = anyio.current_time(), pauses.left
 
 
 def _retire_if_silent(connection: Connection | None, failure: RpcError, began: float) -> bool:

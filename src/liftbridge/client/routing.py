@@ -50,8 +50,8 @@ _HEAD_START = 0.25  # seconds for an address from the metadata, before those of 
 class Pauses:
     """The time left for attempts, and the pauses between them."""
 
-    def __init__(self, timeout: float, pause: float) -> None:
-        self._deadline = anyio.current_time() + timeout
+    def __init__(self, timeout: float, pause: float, began: float | None = None) -> None:
+        self._deadline = (anyio.current_time() if began is None else began) + timeout
         self._pause = pause
 
     @property
@@ -161,13 +161,17 @@ class Router:
             else:
                 return
 
+    def connection_at_hand(self) -> Connection | None:
+        """As `any_connection`, but None if it has to be opened."""
+        return self._pool.at_hand(self._any())
+
     async def any_connection(self) -> Connection:
         """A connection to the server that general calls go to.
 
         Raises UnavailableError; call `prefer_another` before the next attempt.
         """
         address = self._any()
-        if address not in self._bootstrap and not self._pool.has(address):
+        if address not in self._bootstrap and self._pool.at_hand(address) is None:
             return await self._first_connection(address)
         return await self._pool.get(address)
 

@@ -21,7 +21,6 @@ from collections.abc import Callable, Mapping
 
 import anyio
 import anyio.abc
-import trio
 
 from liftbridge import http2
 from liftbridge._wire import Outgoing
@@ -36,7 +35,6 @@ from .link_tls import LinkTls, take_over
 
 _READ_SIZE = 64 * 1024
 _FULL_READ_SIZE = 256 * 1024  # after a read that was full
-_WORTH_AN_UPDATE = 1024 * 1024  # of the connection's window
 _FRAME_HEADER = 9
 # A frame's length and kind, its flags and its call; then the prefix of its first message.
 _FRAME_AND_PREFIX = struct.Struct(">IBIBI")
@@ -116,7 +114,6 @@ class LinkConnection(Connection):
         self._writer = _Writer(turn, super().write)
         self._writer.begin(self._fd)
         self._call: LinkCall | None = None
-        self._now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
 
     async def call(
         self,
@@ -141,10 +138,7 @@ class LinkConnection(Connection):
         self.last_received = self._now()
         if self._tls is None:  # otherwise tasks read the other sockets of this server, and would wait
             self._turn.linger()  # for the next batch
-        self._window_owed += size
-        if self._window_owed >= _WORTH_AN_UPDATE:
-            self.write(http2.window_update(0, self._window_owed))
-            self._window_owed = 0
+        self._give_back(size)
 
     def write(self, frames: bytes) -> None:
         """Append complete frames to what is sent."""
@@ -156,6 +150,8 @@ class LinkConnection(Connection):
                 return
         if frames:
             self._writer.write(frames)
+
+    write_now = write  # turns do that
 
     def send_room(self) -> int:
         """How many bytes of DATA may be written now."""
