@@ -50,6 +50,15 @@ def test_new_call_tells_all_unconfirmed_results_again():
     assert [job.settled for job in jobs] == [True, False, False, True, False]
 
 
+@pytest.mark.parametrize("awaiting", [0, 1])
+def test_result_is_unhurried_unless_somebody_waits(awaiting):
+    holdings = opened()
+    deliver(holdings, 7)
+    holdings.finish(holdings.start(), Result.DONE)
+    holdings.awaiting = awaiting
+    assert holdings.request(0.0).unhurried == (not awaiting)
+
+
 def test_result_of_a_lost_job_is_not_taken_for_its_next_delivery():
     holdings = opened()
     deliver(holdings, 7, 8)

@@ -12,7 +12,7 @@ from liftbridge._wire import jobs_in
 from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2, queue_state_pb2
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.queues.core import MAX_UNCONFIRMED, RECENTLY_DEAD, Queue
+from liftbridge.queues.core import MAX_UNCONFIRMED, MAX_UNHURRIED, RECENTLY_DEAD, Queue
 from liftbridge.queues.delays import SECOND, due_time
 from liftbridge.queues.state import QueueState, Time
 from liftbridge.queues.stored import decode, offsets_of, ranges_of
@@ -102,6 +102,26 @@ def test_result_is_confirmed_by_a_write_that_begins_after_it():
     assert not call.confirmed
     leader.write()
     assert call.confirmed == call.received
+
+
+def test_unhurried_results_are_gathered_until_they_are_many():
+    leader = Leader(MAX_UNHURRIED)
+    call = leader.open("w", MAX_UNHURRIED)
+    *first, last = leader.deliver()["w"]
+    leader.send(call, done=first, unhurried=True)
+    assert (leader.queue.changed, leader.queue.urgent) == (True, False)
+    leader.send(call, done=[last], unhurried=True)
+    assert leader.queue.urgent
+
+
+@pytest.mark.parametrize("fields", [{"done": [1]}, {"retry": [pb.Failure(offset=1)], "unhurried": True}])
+def test_awaited_result_and_failure_are_stored_at_once(fields):
+    leader = Leader(3)
+    call = leader.open("w")
+    leader.deliver()
+    leader.send(call, **fields)
+    leader.send(call, done=[2], unhurried=True)
+    assert leader.queue.urgent
 
 
 def test_no_more_jobs_leave_while_many_results_are_not_stored():

@@ -312,6 +312,10 @@ cdef class CallStream(InboundStream):
         effect: then use `send`. No other task may be sending."""
         return self.put_at_once(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
 
+    def flush(self) -> None:
+        """Send what this turn has written to the connection, without waiting for the end of the turn."""
+        self.flow.writer.flush()
+
     cdef bint put_at_once(self, const uint8_t* data, size_t size) except -1:
         cdef uint8_t header[FRAME_HEADER]
         cdef Outgoing writer = self.flow.writer

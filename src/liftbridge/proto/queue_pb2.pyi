@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class WorkRequest(_message.Message):
-    __slots__ = ("sequence", "open", "start", "done", "retry", "reject", "release", "credit", "extend")
+    __slots__ = ("sequence", "open", "start", "done", "retry", "reject", "release", "credit", "extend", "unhurried")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -18,6 +18,7 @@ class WorkRequest(_message.Message):
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
     EXTEND_FIELD_NUMBER: _ClassVar[int]
+    UNHURRIED_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     open: Open
     start: _containers.RepeatedScalarFieldContainer[int]
@@ -27,7 +28,8 @@ class WorkRequest(_message.Message):
     release: _containers.RepeatedScalarFieldContainer[int]
     credit: int
     extend: bool
-    def __init__(self, sequence: _Optional[int] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., start: _Optional[_Iterable[int]] = ..., done: _Optional[_Iterable[int]] = ..., retry: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., reject: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., release: _Optional[_Iterable[int]] = ..., credit: _Optional[int] = ..., extend: bool = ...) -> None: ...
+    unhurried: bool
+    def __init__(self, sequence: _Optional[int] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., start: _Optional[_Iterable[int]] = ..., done: _Optional[_Iterable[int]] = ..., retry: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., reject: _Optional[_Iterable[_Union[Failure, _Mapping]]] = ..., release: _Optional[_Iterable[int]] = ..., credit: _Optional[int] = ..., extend: bool = ..., unhurried: bool = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("stream", "partition", "group", "worker", "lease_ms", "working", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "new_only")

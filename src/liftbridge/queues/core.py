@@ -36,6 +36,8 @@ MAX_WORKERS = 2000
 MAX_REASON_BYTES = 1000
 # No more jobs leave while so many results wait for a write. Workers have to remember them until then.
 MAX_UNCONFIRMED = 20_000
+# So many results are stored at once, even if nobody waits for them.
+MAX_UNHURRIED = 500
 RECENTLY_DEAD = 256
 # Jobs that come again are read together if their offsets are this close.
 NEAR = 64
@@ -137,7 +139,9 @@ class Queue:
         if results := len(request.done) + len(request.retry) + len(request.reject):
             self._results += results
             self._unconfirmed[call] = request.sequence
-            self.changed = self.urgent = True
+            self.changed = True
+            may_wait = request.unhurried and results == len(request.done) and self._results < MAX_UNHURRIED
+            self.urgent |= not may_wait
         if request.HasField("credit"):
             call.credit = request.credit
         if request.extend or call.lost:
@@ -353,7 +357,11 @@ class Queue:
     def _room(self) -> int:
         if self._inherited or self._results + self._results_writing >= MAX_UNCONFIRMED:
             return 0
-        return sum(worker.call.credit - worker.held for worker in self._hungry if worker.call is not None)
+        room = 0
+        for worker in self._hungry:
+            if worker.call is not None:
+                room += worker.call.credit - worker.held
+        return room
 
     def wanted(self) -> tuple[int, int] | None:
         """Return the first offset to read and the offset to stop at. None if no job can leave now."""

@@ -67,13 +67,38 @@ class Sender:
         """Whether the call ends with an error."""
         return self._error is not None
 
-    def send(self, jobs: bytes = b"", deliveries: Sequence[int] = (), *, leased: bool) -> bool:
-        """Send jobs and all news. Returns False if the worker has no room, so that they wait.
+    def send_news(self, *, leased: bool) -> bool:
+        """Send all news. Returns False if the worker has no room, so that they wait.
 
         Arguments:
-            jobs: the encoded field `jobs`.
             leased: whether no other server can lead. Only then may the worker go on with its reserve.
         """
+        return self._send(self._encode_news((), leased), awaited=False)
+
+    def send_jobs(self, jobs: bytes, deliveries: Sequence[int], *, with_news: bool, awaited: bool) -> bool:
+        """Send the encoded field `jobs`, while no other server can lead. Returns the same as `send_news`.
+
+        Arguments:
+            with_news: whether the worker is owed a response anyway.
+            awaited: whether the worker has no other jobs. Then these leave before the turn ends.
+        """
+        news = self._encode_news(deliveries, leased=True) if with_news or deliveries else b""
+        sent = self._send(jobs + news, awaited=awaited)
+        self._charge(len(jobs))
+        return sent
+
+    def _send(self, response: bytes, *, awaited: bool) -> bool:
+        frame, outlet = message_frame(response), self._request.outlet
+        sent = not self._waiting and outlet.send_at_once(frame)
+        if not sent:
+            self._waiting.append(frame)
+        elif awaited:
+            outlet.flush()
+        if not sent or self.last is not None:
+            self._news.set()
+        return sent
+
+    def _encode_news(self, deliveries: Sequence[int], leased: bool) -> bytes:
         call = self.call
         response = pb.WorkResponse(
             received=call.received if leased else 0,
@@ -86,15 +111,7 @@ class Sender:
         if call.lost:
             response.lost.extend(sorted(call.lost))
             call.lost.clear()
-        frame = message_frame(jobs + response.SerializeToString())
-        if jobs:
-            self._charge(len(jobs))
-        sent = not self._waiting and self._request.outlet.send_at_once(frame)
-        if not sent:
-            self._waiting.append(frame)
-        if not sent or self.last is not None:
-            self._news.set()
-        return sent
+        return response.SerializeToString()
 
     def fail(self, error: RpcFailedError) -> None:
         """End the call."""

@@ -51,7 +51,7 @@ from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.rpc.errors import status_of
 
 TICK_SECONDS = 0.25
-# Changes that nobody waits for, such as starts, are stored so much later.
+# Changes that nobody waits for, such as starts and unhurried results, are stored so much later.
 LAZY_SECONDS = 0.05
 # The pause after dead letters could not be stored or read.
 AGAIN_SECONDS = 1.0
@@ -194,7 +194,7 @@ class RunningQueue:
                 continue
             if call.ended:
                 sender.fail(rpc_error(StatusCode.ABORTED, call.ended))
-            elif sender.has_room and not sender.send(leased=leased):
+            elif sender.has_room and not sender.send_news(leased=leased):
                 core.block(call, blocked=True)
         if core.urgent or (core.changed and self._write_at == math.inf):
             self._to_write.set()
@@ -301,9 +301,10 @@ class RunningQueue:
             else:
                 indexes = map(partial(bisect_left, offsets), part)
                 jobs = b"".join(encoded[positions[index] : positions[index + 1]] for index in indexes)
+            sender, was_idle = self._senders[call], call.worker.held == len(part)
+            sent = sender.send_jobs(jobs, deliveries, with_news=call in core.news, awaited=was_idle)
             core.news.pop(call, None)
-            sender = self._senders[call]
-            if not sender.send(jobs, deliveries, leased=True) or sender.above_quota:
+            if not sent or sender.above_quota:
                 core.block(call, blocked=True)
             data.active_at = time.monotonic()
             data.sent.add(len(part), len(jobs), data.active_at)

@@ -74,6 +74,7 @@ class Holdings:
         heard_at: when the newest request was sent that the leader has read.
         reserve_seconds: how long after that the leader leaves the reserve alone.
         due: wakes the sender when `dirty` is set.
+        awaiting: how many tasks wait for a confirmation.
         settling: wakes those who wait for a confirmation.
     """
 
@@ -89,6 +90,7 @@ class Holdings:
         self.sequence = 0
         self.dirty = False
         self.due = Wakeup()
+        self.awaiting = 0
         self.settling = Wakeup()
         self._begun: list[Delivery] = []
         self._done: list[Delivery] = []
@@ -188,12 +190,14 @@ class Holdings:
         self.sequence += 1
         self._sent_at.append((self.sequence, now))
         done, self._done = self._done, []
+        done_offsets = [job.offset for job in done if not job.lost]
         request = queue_pb2.WorkRequest(
             sequence=self.sequence,
             start=[job.offset for job in self._begun if job.result is not DONE and not job.lost],
-            done=[job.offset for job in done if not job.lost],
+            done=done_offsets,
             credit=min(self.running + len(self.reserve) + self.offer, MOST_HELD),
             extend=self._extend,
+            unhurried=bool(done_offsets) and not (self.awaiting or self._failed),
         )
         failed, self._failed = self._failed[:_FAILURES], self._failed[_FAILURES:]
         for job in failed:

@@ -160,10 +160,14 @@ class Intake:
         job.holdings.finish(job, result, reason, after_ms)
         if self.spans is not None:
             self.spans.end(job)
-        while not job.settled:
-            if self._failure is not None or self._closed:
-                raise self._failure or ClientClosedError(f"the worker has ended before {job} was stored")
-            await job.holdings.settling.wait()
+        job.holdings.awaiting += 1
+        try:
+            while not job.settled:
+                if self._failure is not None or self._closed:
+                    raise self._failure or ClientClosedError(f"the worker has ended before {job} was stored")
+                await job.holdings.settling.wait()
+        finally:
+            job.holdings.awaiting -= 1
         self.credit.note_duration(monotonic() - job.began)
         if job.lost:
             raise JobLostError(_lost(job))
