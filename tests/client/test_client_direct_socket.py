@@ -118,3 +118,24 @@ def test_writes_keep_their_order_when_the_socket_is_full(backend, monkeypatch):
             connection.close("done")
 
     run(backend, scenario)
+
+
+@both_backends
+def test_interrupted_write_ends_the_connection(backend, monkeypatch):
+    """A signal handler raises after the system call, and nobody knows how much the socket has taken."""
+
+    def interrupted(self, data):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(DirectSocket, "write", interrupted)
+
+    async def scenario():
+        async with connected() as (stream, _):
+            connection = Connection(stream, "peer:1", "http", lc.Options())
+            with pytest.raises(KeyboardInterrupt):
+                await connection.unary("Publish", b"first", 10)
+            with pytest.raises(lc.UnavailableError, match="interrupted") as error:
+                await connection.unary("Publish", b"second", 10)
+            assert not error.value.may_have_run
+
+    run(backend, scenario)

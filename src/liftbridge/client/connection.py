@@ -625,17 +625,17 @@ class Connection:
             await self._slot.wait()
         block = self._header_block(method, timeout, token)
         block += b"".join(http2.literal(name, value) for name, value in metadata.items())
-        self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, self._next_id, block))
-        return self._add_call(method, token, token_is_new)
+        call_id, self._next_id = self._next_id, self._next_id + 2
+        self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
+        return self._add_call(call_id, method, token, token_is_new)
 
     def _header_block(self, method: str, timeout: float | None, token: str) -> bytes:
         block = self._head + method_headers(method, timeout)  # pseudo-headers come first
         return block + http2.literal(HEADER, f"Bearer {token}") if token else block
 
-    def _add_call(self, method: str, token: str, token_is_new: bool) -> Call:
-        call = Call(self, self._next_id, method, self._peer_window)
+    def _add_call(self, call_id: int, method: str, token: str, token_is_new: bool) -> Call:
+        call = Call(self, call_id, method, self._peer_window)
         call.token, call.token_is_new = token, token_is_new
-        self._next_id += 2
         self._calls[call.id] = call
         if method in _LASTING:
             self._lasting.add(call.id)
@@ -654,14 +654,14 @@ class Connection:
             or size > min(self._peer_frame_size, self._peer_window, self.send_room())
         ):
             return None
+        block = self._header_block(method, timeout, token[0])
+        self._next_id += 2  # first, so that no other call gets its answer after Ctrl-C
         self.send_window -= size
         self.write_now(
-            http2.frame(
-                http2.HEADERS, http2.END_HEADERS, call_id, self._header_block(method, timeout, token[0])
-            )
+            http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block)
             + http2.frame(http2.DATA, http2.END_STREAM, call_id, message_frame(request))
         )
-        return self._add_call(method, *token)
+        return self._add_call(call_id, method, *token)
 
     async def unary(
         self,
@@ -727,10 +727,14 @@ class Connection:
 
     def write_now(self, frames: bytes) -> None:
         """As `write`, for frames that somebody waits for. They need no task if the writer is idle."""
-        count = 0 if self._out_size else self._socket.write(frames)
-        self._sent_size += count
-        if count < len(frames):
-            self.write(frames[count:])
+        try:
+            count = 0 if self._out_size else self._socket.write(frames)
+            self._sent_size += count
+            if count < len(frames):
+                self.write(frames[count:])
+        except BaseException:  # from a signal handler, such as Ctrl-C; the socket may have a part of a frame
+            self.close("a write was interrupted")
+            raise
 
     def write_data(self, call_id: int, data: memoryview, *, last: bool) -> None:
         """Append DATA frames; the caller has reserved the room."""
