@@ -425,6 +425,6 @@ async def test_number_of_waiting_proposals_is_limited(tmp_path, monkeypatch):
                 nursery.start_soon(ask, old.read_index())
         assert refused.count(BusyError) == 4
         assert refused.count(NotLeadingError) == 16
+        await nodes.propose(b"second")  # without it, the old leader could be elected again with its entries
         nodes.cut.clear()
-        await nodes.propose(b"second")
         assert await nodes.agree() == [b"first", b"second"]
