@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -20,7 +21,9 @@ def run(backend: str, scenario: Callable[..., Awaitable[Any]], *args: Any) -> An
         with anyio.fail_after(TIMEOUT * 2):
             return await scenario(*args)
 
-    return anyio.run(main, backend=backend)
+    # Other tests import trio-asyncio, which puts a loop of its own in the place of the usual one.
+    options = {"loop_factory": asyncio.SelectorEventLoop} if backend == "asyncio" else {}
+    return anyio.run(main, backend=backend, backend_options=options)
 
 
 async def in_thread(work: Callable[..., Any], *args: Any, **options: Any) -> Any:

@@ -58,6 +58,22 @@ def test_asyncio_reads_outside_of_tasks():
     assert tasks == [None]
 
 
+def test_trio_asyncio_reads_in_the_task():
+    """Its callbacks do not find the running loop, which anyio needs to cancel a scope."""
+    loops = pytest.importorskip("trio_asyncio._sync")
+    tasks = []
+
+    async def scenario():
+        async with connected() as (stream, peer):
+            peer.sendall(b"x")
+            peer.shutdown(socket.SHUT_WR)
+            with pytest.raises(anyio.EndOfStream):
+                await DirectSocket(stream).read(lambda _: tasks.append(asyncio.current_task()))
+        assert tasks == [asyncio.current_task()]
+
+    anyio.run(scenario, backend_options={"loop_factory": loops.SyncTrioEventLoop})
+
+
 @both_backends
 def test_exception_of_a_read_reaches_the_reader(backend):
     calls = []

@@ -153,6 +153,11 @@ def current_clock() -> Callable[[], float]:
     return asyncio.get_running_loop().time
 
 
+def callbacks_know_their_loop() -> bool:
+    """Whether the callbacks of sockets can use the running loop of asyncio. Those of trio-asyncio cannot."""
+    return type(_running_loop()).__module__.partition(".")[0] in ("asyncio", "uvloop")
+
+
 def _running_loop() -> object:
     """What is the same object as long as the same event loop runs."""
     if sniffio.current_async_library() == "trio":
@@ -175,4 +180,4 @@ def _start(work: Callable[[], Coroutine[Any, Any, None]]) -> object:
     return asyncio.ensure_future(work())
 
 
-__all__ = ["Background", "Job", "current_clock", "for_signals", "protected"]
+__all__ = ["Background", "Job", "callbacks_know_their_loop", "current_clock", "for_signals", "protected"]

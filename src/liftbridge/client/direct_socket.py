@@ -19,6 +19,8 @@ from typing import Any, NoReturn
 
 import anyio.abc
 
+from liftbridge.client.background import callbacks_know_their_loop
+
 # Python allocates the whole size for each read, and malloc maps a large block anew each time. So a read is
 # large only after a full one.
 _SMALL_READ = 64 * 1024
@@ -68,7 +70,7 @@ class DirectSocket:
         failures: list[BaseException] = []
         protocol: Any = getattr(self._stream, "_protocol", None)
         transport: Any = getattr(self._stream, "_transport", None)
-        if self._socket is None or protocol is None or transport is None:
+        if self._socket is None or protocol is None or transport is None or not callbacks_know_their_loop():
             return failures
         wake_stream = protocol.data_received
 

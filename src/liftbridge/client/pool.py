@@ -70,7 +70,12 @@ class Pool:
     async def _open(self, address: str) -> Connection:
         connection = await open_connection(address, self.tls, self._options, self.credentials)
         # From here on the client's tasks own it, so that giving up the wait leaks nothing.
-        self.tasks.start_soon(connection.run)
+        try:
+            self.tasks.start_soon(connection.run)
+        except ClientClosedError:
+            connection.close("the client was closed")
+            await connection.run()  # closes the socket
+            raise
         ready = False
         try:
             with anyio.move_on_after(self._options.connect_timeout):
