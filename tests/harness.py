@@ -186,6 +186,8 @@ class Server:
             "listen": ANY_PORT,
             "clustering.raft.bootstrap.seed": True,
             "cursors.stream.partitions": 0,
+            # Otherwise the last messages stay if the cleaner has run just before them.
+            "streams.compact.min.dirty.percent": 0,
             **(config or {}),
         }
         self.embedded = embedded

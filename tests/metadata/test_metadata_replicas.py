@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import gc
 import time
 import uuid
 
@@ -230,10 +231,14 @@ def test_broker_operation_takes_linear_time():
     def cost(partitions: int) -> float:
         cluster = Cluster(partitions=partitions)
         wheres = tuple((STREAM, number) for number in range(partitions))
-        began = time.thread_time()
-        cluster.fence("a", suggested=tuple((*where, "b") for where in wheres))
-        cluster.register("a", lost=wheres)
-        return time.thread_time() - began
+        gc.disable()  # a collection takes time for the objects of all other tests
+        try:
+            began = time.thread_time()
+            cluster.fence("a", suggested=tuple((*where, "b") for where in wheres))
+            cluster.register("a", lost=wheres)
+            return time.thread_time() - began
+        finally:
+            gc.enable()
 
     assert cost(4000) < 100 * min(cost(200) for _ in range(5)), "it is 20 times as many"
 
