@@ -79,7 +79,8 @@ def test_compaction(start):
     expected = {}
     keyless = []
     for number in range(100):
-        value = b"%d" % number
+        # The last message fills a segment, so compaction reaches all others, and has a known end.
+        value = b"%d" % number if number < 99 else bytes(500)
         if number % 10 == 9:
             keyless.append((publish(api, name, value).offset, b"", value))
         else:
@@ -90,11 +91,8 @@ def test_compaction(start):
     def stored():
         return [(message.offset, message.key, message.value) for message in history(api, name)]
 
-    # What is in the active segment stays; there is little of it.
-    until(lambda: len(stored()) <= 10 + 3 + 10)
-    found = stored()
-    assert found == sorted(found)
-    assert set(found) >= {*keyless, *expected.values()}
+    found = sorted([*keyless, *expected.values()])
+    until(lambda: stored() == found)
     # A position that is gone begins at the next that is there, and ends at the one before.
     kept = [offset for offset, _, _ in found]
     gone = next(offset for offset in range(100) if offset not in kept)
