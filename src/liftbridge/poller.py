@@ -76,7 +76,7 @@ class TrioLoop:
 
     def timer_is_due(self) -> bool:
         """Whether the deadline of a cancel scope has passed."""
-        return self._next_deadline() <= self._now()
+        return self.until_timer() <= 0
 
 
 def trio_loop() -> TrioLoop | None:

@@ -42,36 +42,28 @@ def test_reads_arrive_in_order_before_the_end(backend):
     assert b"".join(received) == sent
 
 
+async def tasks_of_a_read():
+    """Return the tasks of asyncio in which one byte is taken, and the task that reads."""
+    tasks = []
+    async with connected() as (stream, peer):
+        peer.sendall(b"x")
+        peer.shutdown(socket.SHUT_WR)
+        with pytest.raises(anyio.EndOfStream):
+            await DirectSocket(stream).read(lambda _: tasks.append(asyncio.current_task()))
+    return tasks, asyncio.current_task()
+
+
 def test_asyncio_reads_outside_of_tasks():
     """This fails when anyio has renamed what the shortcut needs."""
-
-    tasks = []
-
-    async def scenario():
-        async with connected() as (stream, peer):
-            peer.sendall(b"x")
-            peer.shutdown(socket.SHUT_WR)
-            with pytest.raises(anyio.EndOfStream):
-                await DirectSocket(stream).read(lambda _: tasks.append(asyncio.current_task()))
-
-    run("asyncio", scenario)
+    tasks, _ = run("asyncio", tasks_of_a_read)
     assert tasks == [None]
 
 
 def test_trio_asyncio_reads_in_the_task():
     """Its callbacks do not find the running loop, which anyio needs to cancel a scope."""
     loops = pytest.importorskip("trio_asyncio._sync")
-    tasks = []
-
-    async def scenario():
-        async with connected() as (stream, peer):
-            peer.sendall(b"x")
-            peer.shutdown(socket.SHUT_WR)
-            with pytest.raises(anyio.EndOfStream):
-                await DirectSocket(stream).read(lambda _: tasks.append(asyncio.current_task()))
-        assert tasks == [asyncio.current_task()]
-
-    anyio.run(scenario, backend_options={"loop_factory": loops.SyncTrioEventLoop})
+    tasks, reader = anyio.run(tasks_of_a_read, backend_options={"loop_factory": loops.SyncTrioEventLoop})
+    assert tasks == [reader]
 
 
 @both_backends

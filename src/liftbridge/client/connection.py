@@ -67,8 +67,8 @@ _TAKE = 64 * 1024  # messages a reader gets at once
 _TAKE_IN_TURN = 32 * 1024  # bytes that `Call.on_messages` gets; more is worth waking a task
 _WORTH_AN_UPDATE = 1 << 20  # of the connection's window
 _LENGTH = struct.Struct(">L")
-# A frame's length and kind, its flags and its call; then the prefix of its message.
-_SINGLE = struct.Struct(">IBIBI")
+# A frame's length and kind, its flags and its call; then the prefix of its first message.
+FRAME_AND_PREFIX = struct.Struct(">IBIBI")
 
 # What a transport raises when its connection is gone.
 _BROKEN = (OSError, anyio.BrokenResourceError, anyio.ClosedResourceError)
@@ -521,17 +521,21 @@ class Connection:
     def _take_single(self, received: bytes) -> bool:
         """Take a short way if a read is one DATA frame with one message. False: nothing has happened."""
         size = len(received)
-        if not _SINGLE.size <= size <= _TAKE_IN_TURN or self._block is not None or self._frames.pending:
+        if (
+            not FRAME_AND_PREFIX.size <= size <= _TAKE_IN_TURN
+            or self._block is not None
+            or self._frames.pending
+        ):
             return False
-        length_and_kind, flags, call_id, compressed, length = _SINGLE.unpack_from(received)
+        length_and_kind, flags, call_id, compressed, length = FRAME_AND_PREFIX.unpack_from(received)
         call, payload = self._calls.get(call_id), PREFIX_SIZE + length
         if (
             call is None
             or flags
             or compressed
             or length_and_kind != payload << 8 | http2.DATA
-            or length != size - _SINGLE.size
-            or not call.take_single(received[_SINGLE.size :])
+            or length != size - FRAME_AND_PREFIX.size
+            or not call.take_single(received[FRAME_AND_PREFIX.size :])
         ):
             return False
         self._give_back(payload)

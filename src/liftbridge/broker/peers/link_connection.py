@@ -24,7 +24,7 @@ import anyio.abc
 
 from liftbridge import http2
 from liftbridge._wire import Outgoing
-from liftbridge.client.connection import NO_METADATA, Call, Connection
+from liftbridge.client.connection import FRAME_AND_PREFIX, NO_METADATA, Call, Connection
 from liftbridge.client.options import Options
 from liftbridge.client.socket_errors import words
 from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE
@@ -36,10 +36,8 @@ from .link_tls import LinkTls, take_over
 _READ_SIZE = 64 * 1024
 _FULL_READ_SIZE = 256 * 1024  # after a read that was full
 _FRAME_HEADER = 9
-# A frame's length and kind, its flags and its call; then the prefix of its first message.
-_FRAME_AND_PREFIX = struct.Struct(">IBIBI")
 _DATA_HEADER = struct.Struct(">IBI")
-_FIRST_MESSAGE = _FRAME_AND_PREFIX.size
+_FIRST_MESSAGE = FRAME_AND_PREFIX.size
 
 
 class _Writer(Outgoing):
@@ -66,7 +64,7 @@ class LinkCall(Call):
         size = len(received)
         if not _FIRST_MESSAGE < size <= http2.DEFAULT_FRAME_SIZE or not self._needed or self._inbound:
             return 0
-        length_and_kind, flags, call_id, compressed, length = _FRAME_AND_PREFIX.unpack_from(received)
+        length_and_kind, flags, call_id, compressed, length = FRAME_AND_PREFIX.unpack_from(received)
         payload, second = size - _FRAME_HEADER, _FIRST_MESSAGE + length + PREFIX_SIZE
         if (
             length_and_kind != payload << 8 | http2.DATA
