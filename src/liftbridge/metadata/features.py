@@ -33,7 +33,7 @@ from liftbridge.metadata.stream_operations import EditStream, EraseMessages, Pur
 from liftbridge.stream_settings import FIELDS
 
 # The feature level of this version.
-FEATURE_LEVEL = 4
+FEATURE_LEVEL = 5
 # From this level on, a replica that was absent leads only after a comparison of the logs.
 COMPARISON_LEVEL = 2
 # From this level on, the replicas of paused partitions stay in sync like others.
