@@ -28,6 +28,8 @@ settings.load_profile("liftbridge")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
+Server.under_pytest = True
+
 STARTS_PROCESSES = (Server, harness.Nats, EmbeddedNats, subprocess)
 TESTS = str(Path(__file__).parent)
 # What was found to start no process, by id, so that helpers of many tests are looked through once.

@@ -16,9 +16,10 @@ import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import grpc
+import no_sync
 import yaml
 from ports import free_port
 from starter import AVAILABLE, Process, Starter
@@ -34,6 +35,10 @@ SERVING = re.compile(r"serving clients on ([\d.]+):(\d+) as server (\S+)")
 NATS_UP = re.compile(r"the embedded NATS server listens on (nats://\S+)")
 
 COMMAND = (sys.executable, "-m", "liftbridge.cli.main")
+
+# What `tests/conftest.py` changes in every server, unless the test sets the key itself. They are passed as
+# environment variables, because released servers refuse unknown keys in a file but ignore unknown variables.
+TEST_SETTINGS = {"busy.polling": "false"}
 
 _STARTER = Starter()
 
@@ -167,7 +172,12 @@ class Server:
     embedded NATS server's own file, `prefix` a command that becomes the server. Use `start`, then `stop`
     (SIGTERM, must end with 0) or `kill` (SIGKILL); as a context manager it starts and, whatever happens,
     leaves nothing running.
+
+    Under pytest, a server has `TEST_SETTINGS` and does not wait for the disk, unless `real_syncs` is set.
+    Benchmarks and chaos runs get the defaults of production.
     """
+
+    under_pytest: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -178,6 +188,7 @@ class Server:
         nats: str = "",
         environment: dict[str, str] | None = None,
         prefix: tuple[str, ...] = (),
+        real_syncs: bool = False,
     ) -> None:
         self.directory = directory
         self.data_dir = directory / "data"
@@ -194,6 +205,7 @@ class Server:
         self.nats_config = nats
         self.environment = environment or {}
         self.prefix = prefix
+        self.real_syncs = real_syncs
         self.process: subprocess.Popen[str] | Process | None = None
         self.grpc_port = 0
         self.nats_url = ""
@@ -246,12 +258,25 @@ class Server:
         file.write_text(yaml.safe_dump(config))
         return [*self.prefix, *COMMAND, "-c", str(file), "-d", str(self.data_dir)]
 
+    def _test_environment(self) -> dict[str, str]:
+        """Return the variables that make a server cheap and predictable."""
+        if not self.under_pytest:
+            return {}
+        variables = {
+            f"LIFTBRIDGE_{key.upper().replace('.', '_')}": value
+            for key, value in TEST_SETTINGS.items()
+            if key not in self.config
+        }
+        if not self.real_syncs and "LD_PRELOAD" not in self.environment:
+            variables |= no_sync.preload() | no_sync.SWITCH
+        return variables
+
     def spawn(self) -> None:
         """Start the process without waiting for it to serve."""
         assert self.process is None, "the server runs already"
         up = self._up = threading.Event()
         command = self.command()
-        environment = {**os.environ, **self.environment}
+        environment = {**os.environ, **self._test_environment(), **self.environment}
         # A fork cannot preload libraries, nor import other modules than its parent.
         can_fork = not self.prefix and not any(
             name.startswith(("LD_", "PYTHON")) for name in self.environment

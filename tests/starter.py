@@ -32,6 +32,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any
 
+import no_sync
+
 from liftbridge.processes import OWN_GROUP
 
 _SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: who adopts grandchildren whose parent has ended
@@ -194,6 +196,7 @@ class Starter:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,  # no terminal, so that output is buffered as in a pipe
                 pass_fds=[theirs.fileno()],
+                env={**os.environ, **no_sync.preload()},  # a fork cannot preload it
                 **OWN_GROUP,
             )
 

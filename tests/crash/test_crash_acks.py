@@ -96,7 +96,7 @@ def test_acked_messages_survive_crashes(tmp_path, policy, embedded, kills):
     with Nats(tmp_path / "nats") as nats:
         if not embedded:
             config["nats.servers"] = [nats.url]
-        with Server(tmp_path / "server", config, embedded=embedded) as server:
+        with Server(tmp_path / "server", config, embedded=embedded, real_syncs=True) as server:
             server.nats_url = server.nats_url or nats.url
             cluster = Cluster(server, random.Random(f"{SEED} {policy} {embedded}"))
             for _ in range(kills * ROUNDS):

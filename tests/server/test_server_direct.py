@@ -31,7 +31,8 @@ from liftbridge.proto.api_pb2 import Message, PublishRequest, PublishToSubjectRe
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("direct")) as running:
+    # The poller spins for publishers on the direct path, and for their syncs.
+    with Server(tmp_path_factory.mktemp("direct"), {"busy.polling": True}, real_syncs=True) as running:
         yield running
         assert "Traceback" not in running.log
 
