@@ -13,7 +13,8 @@ import sys
 from pathlib import Path
 
 READY = ".ready"  # exists when all files are there
-OWN_PLACES = ("etc", "tmp", "var", "run", "proc", "dev", "sys", "lost+found")
+OWN_PLACES = ("etc", "tmp", "var", "run", "proc", "dev", "sys")
+SYSTEM = ("usr", "bin", "sbin", "lib", "lib64")
 NO_NEW_PRIVILEGES = 38
 DROP_FROM_BOUNDING_SET = 24
 SET_SECCOMP, FILTER = 22, 2
@@ -38,20 +39,27 @@ def bind(source, target, *, writable):
         mount("-o", "remount,bind,ro", target)
 
 
+def installation():
+    """Return the directories of this Python and its packages, wherever they are. None contains another."""
+    found = {Path(each) for each in (sys.prefix, sys.base_prefix, *sys.path) if os.path.isdir(each)}
+    link = Path(sys.executable)
+    while link.is_symlink():
+        link = Path(os.path.normpath(link.parent / link.readlink()))
+        found.add(link.parent)
+    system = {Path("/", name) for name in SYSTEM}
+    return [each for each in found - system if (found | system).isdisjoint(each.parents)]
+
+
 def make_root(plan):
-    """Build the file system: that of the machine, and the container's own places."""
+    """Build the file system: the programs of the machine, and the container's own places."""
     root = Path(plan["root"])
     mount("--make-rprivate", "/")
     mount("-t", "tmpfs", "container", root)
-    for each in Path("/").iterdir():
-        if each.name in OWN_PLACES:
-            continue
+    for each in (Path("/", name) for name in SYSTEM):
         if each.is_symlink():
-            (root / each.name).symlink_to(os.readlink(each))
+            (root / each.name).symlink_to(each.readlink())
         elif each.is_dir():
-            # Python may be installed below the home of root, where other users may not look.
-            for one in [each] if each.stat().st_mode & 0o5 == 0o5 else each.iterdir():
-                bind(one, root / one.relative_to("/"), writable=False)
+            bind(each, root / each.name, writable=False)
     for name in OWN_PLACES:
         (root / name).mkdir(exist_ok=True)
     mount("-t", "proc", "proc", root / "proc")
@@ -66,8 +74,12 @@ def make_root(plan):
         bind(Path(each["source"], each["part"]), target, writable=each["writable"])
         if each["writable"] and plan["user"] is not None:
             os.chown(target, plan["user"], plan["user"])
+    # These come last, because a checkout may be below /tmp, which the container replaces. Their parents are
+    # new directories, so a private home directory does not hide them from the user of the container.
+    for each in installation():
+        bind(each, root / each.relative_to("/"), writable=False)
     (root / READY).touch()
-    mount("-o", "remount,ro", root)
+    mount("-o", "remount,bind,ro", root)
     os.chroot(root)
     os.chdir("/")
 

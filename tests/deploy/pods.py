@@ -18,6 +18,7 @@ import os
 import re
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import threading
@@ -71,6 +72,7 @@ def in_namespaces(*arguments):
         text=True,
         check=False,
         timeout=SCENARIO_SECONDS,
+        umask=0o022,  # other users read the files that it writes
     )
 
 
@@ -324,10 +326,9 @@ class Pod:
                 stdout=log,
                 stderr=log,
             )
-        self.main = int(until(lambda: _children(self.process.pid), "the pod does not start")[0])
-        until(
-            lambda: os.readlink(f"/proc/{self.main}/ns/net") != os.readlink("/proc/self/ns/net"), "no network"
-        )
+        self.main = int(self._until(lambda: _children(self.process.pid), "no process")[0])
+        own = os.readlink("/proc/self/ns/net")
+        self._until(lambda: os.readlink(f"/proc/{self.main}/ns/net") != own, "no network")
         outside = f"veth{self.directory.name.rpartition('.')[2]}"
         with contextlib.suppress(subprocess.CalledProcessError):
             ip("link", "delete", outside)
@@ -341,7 +342,17 @@ class Pod:
         self.process.stdin.write(json.dumps(plan).encode())
         self.process.stdin.close()
         ready = Path(f"/proc/{self.main}/root/.ready")
-        until(lambda: ready.exists() or self.process.poll() is not None, lambda: f"no files in {self}")
+        self._until(ready.exists, "no files")
+
+    def _until(self, condition, what):
+        """Wait for a step of the container's start, unless it exits first."""
+
+        def reached():
+            found = condition()
+            assert found or self.process.poll() is None, f"the container has exited with {what}\n{self}"
+            return found
+
+        return until(reached, lambda: f"{what} in {self}")
 
     def _keep(self):
         """Start the container again when it ends, and when it is not alive."""
@@ -453,6 +464,12 @@ def _children(pid):
 
 
 def other_user(number):
-    """A user id, or None where root of this namespace is the only user."""
+    """Return the user id for a container, or None where root of this namespace is the only user.
+
+    A checkout that was made with a private umask can be run by its owner only.
+    """
     _, _, count = Path("/proc/self/uid_map").read_text().split()[:3]
-    return number if int(count) > number else None
+    if int(count) <= number:
+        return None
+    files = [each.stat() for each in (PROGRAMS, INIT)]
+    return next((each.st_uid for each in files if not each.st_mode & stat.S_IROTH), number)

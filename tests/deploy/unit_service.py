@@ -57,6 +57,13 @@ def use(address):
             until(lambda: client.cluster.queues("jobs", "workers")[0].dead == 1, "there is no dead letter")
 
 
+def is_ready(service, reports):
+    assert service.poll() is None, f"the service has exited with status {service.returncode}"
+    with contextlib.suppress(BlockingIOError):
+        return b"READY=1" in reports.recv(4096).split(b"\n")
+    return False
+
+
 def main(listen="127.0.0.1:9292", nats="127.0.0.1"):
     ip("link", "set", "lo", "up")
     unit = settings()
@@ -68,7 +75,7 @@ def main(listen="127.0.0.1:9292", nats="127.0.0.1"):
             (directory / place).mkdir()
         (directory / "hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
         reports.bind("\0liftbridge-reports")
-        reports.settimeout(SECONDS)
+        reports.setblocking(False)
         program, *arguments = unit["ExecStart"].split()
         families = unit.get("RestrictAddressFamilies")
         plan = {
@@ -96,8 +103,7 @@ def main(listen="127.0.0.1:9292", nats="127.0.0.1"):
         try:
             service.stdin.write(json.dumps(plan).encode())
             service.stdin.close()
-            while b"READY=1" not in reports.recv(4096).split(b"\n"):
-                assert service.poll() is None, "the service has ended"
+            until(lambda: is_ready(service, reports), "the service does not report that it is ready")
             port = int(listen.rpartition(":")[2])
             hosts = ("127.0.0.1", "::1") if listen.startswith(":") else ("127.0.0.1",)
             for host in hosts:
