@@ -193,6 +193,11 @@ ROWS = {
         queue.DescribeQueuesRequest(), "DescribeQueues", reads=True
     ),
     "/liftbridge.queue.Queue/RetryDeadJobs": Row(queue.RetryDeadJobsRequest(**QUEUE), "RetryDeadJobs"),
+    "/liftbridge.queue.Queue/ListDeadJobs": Row(queue.ListDeadJobsRequest(**QUEUE), "Subscribe", reads=True),
+    "/liftbridge.queue.Queue/RetryJob": Row(queue.RetryJobRequest(**QUEUE), "RetryDeadJobs"),
+    "/liftbridge.queue.Queue/DropJob": Row(queue.DropJobRequest(**QUEUE), "PurgeQueue"),
+    "/liftbridge.queue.Queue/SetQueuePaused": Row(queue.SetQueuePausedRequest(**QUEUE), "SetQueuePaused"),
+    "/liftbridge.queue.Queue/SeekQueue": Row(queue.SeekQueueRequest(**QUEUE, earliest=True), "SeekQueue"),
     "/liftbridge.queue.Queue/PurgeQueue": Row(
         queue.PurgeQueueRequest(**QUEUE, what="QUEUE"), "PurgeQueue", changes=True
     ),

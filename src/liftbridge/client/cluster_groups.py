@@ -131,16 +131,7 @@ class GroupCalls(OperatorCalls):
         request = cluster_pb2.ResetGroupRequest(
             group=group, stream=stream, partitions=partitions, dry_run=dry_run
         )
-        if to == "earliest":
-            request.earliest = True
-        elif to == "latest":
-            request.latest = True
-        elif isinstance(to, int):
-            request.offset = to
-        elif isinstance(to, (datetime, Timestamp)):
-            request.time = nanoseconds_of(to)
-        else:
-            raise ValueError(f"{to!r} is no place to continue: use 'earliest', 'latest', an offset or a time")
+        set_target(request, to)
         response = await self._call("ResetGroup", request, timeout)
         return tuple(
             ResetPosition(each.stream, each.partition, _known(each, "before"), each.after)
@@ -185,3 +176,17 @@ def positions_of(found: Any) -> tuple[ConsumerPosition, ...]:
 def _known(message: Any, name: str) -> int | None:
     """A field whose value may be unknown."""
     return getattr(message, name) if message.HasField(name) else None
+
+
+def set_target(request: Any, to: ResetTarget) -> None:
+    """Set the position in a request that moves a group or a queue."""
+    if to == "earliest":
+        request.earliest = True
+    elif to == "latest":
+        request.latest = True
+    elif isinstance(to, int):
+        request.offset = to
+    elif isinstance(to, (datetime, Timestamp)):
+        request.time = nanoseconds_of(to)
+    else:
+        raise ValueError(f"{to!r} is no place to continue: use 'earliest', 'latest', an offset or a time")

@@ -25,7 +25,15 @@ from liftbridge.client.cluster_groups import (
 )
 from liftbridge.client.cluster_history import MessageCopy, MessageFacts, MessageHistory, MessageReader
 from liftbridge.client.cluster_mirrors import CreatedMirror, PromotedPartition
-from liftbridge.client.cluster_queues import OpenJob, QueueDescription, QueuePartition, RetriedJobs
+from liftbridge.client.cluster_queues import (
+    DeadJob,
+    JobState,
+    OpenJob,
+    QueueDescription,
+    QueuePartition,
+    QueuePosition,
+    RetriedJobs,
+)
 from liftbridge.client.cluster_readers import OpenSubscription, QueueReader, StreamReaders
 from liftbridge.client.cluster_streams import (
     PartitionContents,
@@ -110,6 +118,9 @@ __all__ = [
     "QueuePartition",
     "OpenJob",
     "RetriedJobs",
+    "DeadJob",
+    "JobState",
+    "QueuePosition",
     "ConsumerGroup",
     "ConsumerGroups",
     "ConsumerMember",

@@ -21,6 +21,21 @@ class QueueServicer(purerpc.Servicer):
     async def PurgeQueue(self, input_message):
         raise NotImplementedError()
 
+    async def ListDeadJobs(self, input_message):
+        raise NotImplementedError()
+
+    async def RetryJob(self, input_message):
+        raise NotImplementedError()
+
+    async def DropJob(self, input_message):
+        raise NotImplementedError()
+
+    async def SetQueuePaused(self, input_message):
+        raise NotImplementedError()
+
+    async def SeekQueue(self, input_message):
+        raise NotImplementedError()
+
     @property
     def service(self) -> purerpc.Service:
         service_obj = purerpc.Service(
@@ -80,6 +95,51 @@ class QueueServicer(purerpc.Servicer):
                 liftbridge_dot_proto_dot_queue__pb2.PurgeQueueResponse,
             )
         )
+        service_obj.add_method(
+            "ListDeadJobs",
+            self.ListDeadJobs,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.ListDeadJobsRequest,
+                liftbridge_dot_proto_dot_queue__pb2.ListDeadJobsResponse,
+            )
+        )
+        service_obj.add_method(
+            "RetryJob",
+            self.RetryJob,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.RetryJobRequest,
+                liftbridge_dot_proto_dot_queue__pb2.RetryJobResponse,
+            )
+        )
+        service_obj.add_method(
+            "DropJob",
+            self.DropJob,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.DropJobRequest,
+                liftbridge_dot_proto_dot_queue__pb2.DropJobResponse,
+            )
+        )
+        service_obj.add_method(
+            "SetQueuePaused",
+            self.SetQueuePaused,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.SetQueuePausedRequest,
+                liftbridge_dot_proto_dot_queue__pb2.SetQueuePausedResponse,
+            )
+        )
+        service_obj.add_method(
+            "SeekQueue",
+            self.SeekQueue,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.SeekQueueRequest,
+                liftbridge_dot_proto_dot_queue__pb2.SeekQueueResponse,
+            )
+        )
         return service_obj
 
 
@@ -135,5 +195,45 @@ class QueueStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_queue__pb2.PurgeQueueRequest,
                 liftbridge_dot_proto_dot_queue__pb2.PurgeQueueResponse,
+            )
+        )
+        self.ListDeadJobs = self._client.get_method_stub(
+            "ListDeadJobs",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.ListDeadJobsRequest,
+                liftbridge_dot_proto_dot_queue__pb2.ListDeadJobsResponse,
+            )
+        )
+        self.RetryJob = self._client.get_method_stub(
+            "RetryJob",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.RetryJobRequest,
+                liftbridge_dot_proto_dot_queue__pb2.RetryJobResponse,
+            )
+        )
+        self.DropJob = self._client.get_method_stub(
+            "DropJob",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.DropJobRequest,
+                liftbridge_dot_proto_dot_queue__pb2.DropJobResponse,
+            )
+        )
+        self.SetQueuePaused = self._client.get_method_stub(
+            "SetQueuePaused",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.SetQueuePausedRequest,
+                liftbridge_dot_proto_dot_queue__pb2.SetQueuePausedResponse,
+            )
+        )
+        self.SeekQueue = self._client.get_method_stub(
+            "SeekQueue",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_queue__pb2.SeekQueueRequest,
+                liftbridge_dot_proto_dot_queue__pb2.SeekQueueResponse,
             )
         )

@@ -7,6 +7,19 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class JobState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    FINISHED: _ClassVar[JobState]
+    WAITING: _ClassVar[JobState]
+    IN_PROGRESS: _ClassVar[JobState]
+    DELAYED: _ClassVar[JobState]
+    DEAD: _ClassVar[JobState]
+FINISHED: JobState
+WAITING: JobState
+IN_PROGRESS: JobState
+DELAYED: JobState
+DEAD: JobState
+
 class WorkRequest(_message.Message):
     __slots__ = ("sequence", "open", "start", "done", "retry", "reject", "release", "credit", "extend", "unhurried")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -205,7 +218,7 @@ class QueueDescription(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[QueuePartition, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., dead_stream: _Optional[str] = ...) -> None: ...
 
 class QueuePartition(_message.Message):
-    __slots__ = ("partition", "leader", "error", "waiting", "in_progress", "delayed", "dead", "oldest_timestamp", "workers", "limit", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "open_jobs")
+    __slots__ = ("partition", "leader", "error", "waiting", "in_progress", "delayed", "dead", "oldest_timestamp", "workers", "limit", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "open_jobs", "paused", "suspects", "lost", "longest_delay_ms")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -223,6 +236,10 @@ class QueuePartition(_message.Message):
     PURGED_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
     OPEN_JOBS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    SUSPECTS_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    LONGEST_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     partition: int
     leader: str
     error: str
@@ -240,7 +257,11 @@ class QueuePartition(_message.Message):
     purged: int
     dead_letters: int
     open_jobs: _containers.RepeatedCompositeFieldContainer[OpenJob]
-    def __init__(self, partition: _Optional[int] = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., waiting: _Optional[int] = ..., in_progress: _Optional[int] = ..., delayed: _Optional[int] = ..., dead: _Optional[int] = ..., oldest_timestamp: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ..., limit: _Optional[str] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., open_jobs: _Optional[_Iterable[_Union[OpenJob, _Mapping]]] = ...) -> None: ...
+    paused: bool
+    suspects: int
+    lost: int
+    longest_delay_ms: int
+    def __init__(self, partition: _Optional[int] = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., waiting: _Optional[int] = ..., in_progress: _Optional[int] = ..., delayed: _Optional[int] = ..., dead: _Optional[int] = ..., oldest_timestamp: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ..., limit: _Optional[str] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., open_jobs: _Optional[_Iterable[_Union[OpenJob, _Mapping]]] = ..., paused: bool = ..., suspects: _Optional[int] = ..., lost: _Optional[int] = ..., longest_delay_ms: _Optional[int] = ...) -> None: ...
 
 class OpenJob(_message.Message):
     __slots__ = ("offset", "deliveries", "worker", "due")
@@ -279,9 +300,11 @@ class PurgeQueueRequest(_message.Message):
         OPEN: _ClassVar[PurgeQueueRequest.What]
         DEAD: _ClassVar[PurgeQueueRequest.What]
         QUEUE: _ClassVar[PurgeQueueRequest.What]
+        LOST: _ClassVar[PurgeQueueRequest.What]
     OPEN: PurgeQueueRequest.What
     DEAD: PurgeQueueRequest.What
     QUEUE: PurgeQueueRequest.What
+    LOST: PurgeQueueRequest.What
     STREAM_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     WHAT_FIELD_NUMBER: _ClassVar[int]
@@ -295,3 +318,129 @@ class PurgeQueueResponse(_message.Message):
     PURGED_FIELD_NUMBER: _ClassVar[int]
     purged: int
     def __init__(self, purged: _Optional[int] = ...) -> None: ...
+
+class ListDeadJobsRequest(_message.Message):
+    __slots__ = ("stream", "group", "limit", "start")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    group: str
+    limit: int
+    start: int
+    def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., limit: _Optional[int] = ..., start: _Optional[int] = ...) -> None: ...
+
+class ListDeadJobsResponse(_message.Message):
+    __slots__ = ("jobs", "next")
+    JOBS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    jobs: _containers.RepeatedCompositeFieldContainer[DeadJob]
+    next: int
+    def __init__(self, jobs: _Optional[_Iterable[_Union[DeadJob, _Mapping]]] = ..., next: _Optional[int] = ...) -> None: ...
+
+class DeadJob(_message.Message):
+    __slots__ = ("partition", "offset", "reason", "deliveries", "died", "letter")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    DELIVERIES_FIELD_NUMBER: _ClassVar[int]
+    DIED_FIELD_NUMBER: _ClassVar[int]
+    LETTER_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    offset: int
+    reason: str
+    deliveries: int
+    died: int
+    letter: int
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., reason: _Optional[str] = ..., deliveries: _Optional[int] = ..., died: _Optional[int] = ..., letter: _Optional[int] = ...) -> None: ...
+
+class RetryJobRequest(_message.Message):
+    __slots__ = ("stream", "group", "partition", "offset")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    group: str
+    partition: int
+    offset: int
+    def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class RetryJobResponse(_message.Message):
+    __slots__ = ("before",)
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    before: JobState
+    def __init__(self, before: _Optional[_Union[JobState, str]] = ...) -> None: ...
+
+class DropJobRequest(_message.Message):
+    __slots__ = ("stream", "group", "partition", "offset")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    group: str
+    partition: int
+    offset: int
+    def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class DropJobResponse(_message.Message):
+    __slots__ = ("before",)
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    before: JobState
+    def __init__(self, before: _Optional[_Union[JobState, str]] = ...) -> None: ...
+
+class SetQueuePausedRequest(_message.Message):
+    __slots__ = ("stream", "group", "paused")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    group: str
+    paused: bool
+    def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., paused: bool = ...) -> None: ...
+
+class SetQueuePausedResponse(_message.Message):
+    __slots__ = ("held",)
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    held: int
+    def __init__(self, held: _Optional[int] = ...) -> None: ...
+
+class SeekQueueRequest(_message.Message):
+    __slots__ = ("stream", "group", "partitions", "earliest", "latest", "offset", "time", "dry_run")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    EARLIEST_FIELD_NUMBER: _ClassVar[int]
+    LATEST_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    group: str
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    earliest: bool
+    latest: bool
+    offset: int
+    time: int
+    dry_run: bool
+    def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., earliest: bool = ..., latest: bool = ..., offset: _Optional[int] = ..., time: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+
+class SeekQueueResponse(_message.Message):
+    __slots__ = ("positions",)
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    positions: _containers.RepeatedCompositeFieldContainer[QueuePosition]
+    def __init__(self, positions: _Optional[_Iterable[_Union[QueuePosition, _Mapping]]] = ...) -> None: ...
+
+class QueuePosition(_message.Message):
+    __slots__ = ("partition", "offset", "dropped", "jobs")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    DROPPED_FIELD_NUMBER: _ClassVar[int]
+    JOBS_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    offset: int
+    dropped: int
+    jobs: int
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., dropped: _Optional[int] = ..., jobs: _Optional[int] = ...) -> None: ...

@@ -183,6 +183,11 @@ QUEUE_RPCS = {
     "DescribeQueues": Rpc((Check("DescribeQueues", resource="*"),)),
     "RetryDeadJobs": Rpc((Check("RetryDeadJobs", field="stream"),)),
     "PurgeQueue": Rpc((Check("PurgeQueue", field="stream"),)),
+    "ListDeadJobs": Rpc((Check("Subscribe", field="stream"),)),  # reasons often quote the job
+    "RetryJob": Rpc((Check("RetryDeadJobs", field="stream"),)),
+    "DropJob": Rpc((Check("PurgeQueue", field="stream"),)),
+    "SetQueuePaused": Rpc((Check("SetQueuePaused", field="stream"),)),
+    "SeekQueue": Rpc((Check("SeekQueue", field="stream"),)),
 }
 # The login of the servers can read streams that the client cannot, so each source needs a right.
 CLUSTER_RPCS["CreateMirror"] = Rpc(
