@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(wildcard src/liftbridge/*.pxd src/liftbridge/*.pxi src/liftb
 # Tests start servers by the hundred; one that has to compile its modules takes twice as long to come up.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast mutants torture sim chaos chaos-mirrors disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -24,6 +24,7 @@ help:
 	@echo "make torture kills, disk errors and losses of power under the log, for long (docs/testing.md)"
 	@echo "make sim     run clusters under simulated faults, SEEDS=10000 of them, KIND=consensus for the core alone (docs/testing.md)"
 	@echo "make chaos   real servers under faults for MINUTES=5, checked by what clients saw (docs/testing.md)"
+	@echo "make model   random steps on real servers for MINUTES=60, compared with a model (docs/testing.md)"
 	@echo "make disk-faults  damage FAULTS=1000 files of servers; SYSTEM=jetstream does it to JetStream (docs/testing.md)"
 	@echo "make sim-bugs  break rules of the protocols; simulated runs must notice (docs/testing.md)"
 	@echo "make compatibility  run the tests of each documented feature, write docs/compatibility.md"
@@ -104,6 +105,10 @@ chaos: $(VENV)/.test
 
 chaos-mirrors: $(VENV)/.test
 	$(BIN)/python tests/chaos/mirrors.py --minutes $(MINUTES)
+
+model: MINUTES = 60
+model: $(VENV)/.test
+	$(BIN)/python tests/model/long_run.py --minutes $(MINUTES)
 
 FAULTS ?= 1000
 SYSTEM ?= liftbridge

@@ -1,0 +1,201 @@
+"""Compares a server with the model.
+
+`check_stream` runs after each step and changes nothing. `check_recovery` ends a stream: it lets every
+consumer read all that it can still get.
+"""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+
+from model import consumers
+from model.consumers import place_of
+from model.sites import TIMEOUT
+from model.stream_model import Place, State
+
+CURSOR = "report"
+
+
+def same(what, found, expected):
+    assert found == expected, f"{what}:\n  server: {found}\n  model:  {expected}"
+
+
+def same_messages(what, found, expected):
+    same(f"{what}, by partition and offset", [*map(tuple, sorted(found))], [*map(tuple, sorted(expected))])
+    for place, message in found.items():
+        same(f"{what}, at {place}", message, expected[place])
+
+
+def eventually(check, *arguments):
+    """Repeat a check of something that servers do in the background until it passes."""
+    deadline, delay = time.monotonic() + TIMEOUT, 0.01
+    while True:
+        try:
+            return check(*arguments)
+        except AssertionError:  # noqa: PERF203
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(delay := min(delay * 1.5, 0.5))
+
+
+def check_stream(client, stream):
+    info = client.stream(stream.name)
+    same("partitions", len(info.partitions), len(stream.ends))
+    same("subjects", list(info.subjects), stream.subjects)
+    same("paused partitions", paused_partitions(client, stream.name), stream.paused)
+    same("read-only partitions", [number for number, each in info.partitions.items() if each.readonly], [])
+    # Reading would resume a paused partition.
+    running = [number for number in stream.partitions if number not in stream.paused]
+    expected = {place: each for place, each in stream.messages.items() if place.partition in running}
+    same_messages("messages", consumers.read_messages(client, stream.name, running), expected)
+    eventually(check_letters, client, stream)
+    described = client.cluster.streams([stream.name, f"{stream.name}.dead"])
+    _check_settings(described, stream)
+    for number in running:
+        same("next offset", described[stream.name].partitions[number].next_offset, stream.ends[number])
+    _check_positions(client, stream)
+    eventually(_check_queues, client, stream)
+
+
+def paused_partitions(client, name):
+    return {number for number, each in client.stream(name).partitions.items() if each.paused}
+
+
+def check_letters(client, stream):
+    same("dead letters", sorted(consumers.read_letters(client, stream.name).values()), sorted(stream.letters))
+
+
+def _check_settings(described, stream):
+    settings = described[stream.name].settings
+    same("settings", {name: getattr(settings, name) for name in stream.settings}, stream.settings)
+    if stream.letters:
+        dead = described[f"{stream.name}.dead"].settings
+        same("encryption of dead letters", dead.encryption, settings.encryption)
+        letters, jobs = (each.retention_max_age or timedelta.max for each in (dead, settings))
+        assert letters >= jobs, f"dead letters are kept for {letters}, and their jobs for {jobs}"
+
+
+def _check_positions(client, stream):
+    for number in stream.partitions:
+        same("cursor", client.fetch_cursor(CURSOR, stream.name, number), stream.cursors.get(number, -1))
+    for group, positions in stream.groups.items():
+        for number, position in positions.items():
+            same(
+                f"position of {group}", client.fetch_cursor(f"__group:{group}", stream.name, number), position
+            )
+
+
+def _check_queues(client, stream):
+    described = {each.group: each for each in client.cluster.queues(stream.name)}
+    same("queues", sorted(described), sorted(stream.queues))
+    for group, queue in stream.queues.items():
+        found = described[group]
+        if stream.paused and any(each.error for each in found.partitions):
+            continue  # a partition that has been paused since its server started has no figures
+        same(f"errors of {group}", [each.error for each in found.partitions if each.error], [])
+        same(f"done jobs of {group}", found.done, len(queue.having(State.DONE)))
+        same(f"running jobs of {group}", found.in_progress, 0)
+        # A job with a delay counts as waiting until the leader has read it.
+        least = len(queue.having(State.DUE, State.DELAYED))
+        _between(f"open jobs of {group}", found.waiting + found.delayed, least, least + queue.removed)
+        dead = queue.having(State.DEAD).values()
+        _between(
+            f"dead jobs of {group}", found.dead, sum(job.letter in stream.letters for job in dead), len(dead)
+        )
+
+
+def _between(what, found, least, most):
+    assert least <= found <= most, f"{what}:\n  server: {found}\n  model:  {least} to {most}"
+
+
+def check_ids(client, stream):
+    """A message with a known id is a duplicate, and is not stored."""
+    for (partition, message_id), offset in stream.ids.items():
+        if (partition, message_id) not in stream.uncertain_ids and partition not in stream.paused:
+            headers = {"Nats-Msg-Id": message_id.encode()}
+            ack = client.publish(stream.name, b"again", partition=partition, headers=headers)
+            same(f"duplicate and offset of id {message_id}", (ack.duplicate, ack.offset), (True, offset))
+
+
+def check_encrypted(site, stream):
+    """No file of a server has a value of an encrypted stream."""
+    if stream.settings["encryption"]:
+        for contents in site.client.cluster.contents([stream.name, f"{stream.name}.dead"]).values():
+            for file in (site.server.data_dir / "streams").glob(f"{contents.stream_id}/*/*.log"):
+                try:
+                    assert b"value " not in file.read_bytes(), f"{file} has plain text"
+                except FileNotFoundError:  # noqa: PERF203
+                    continue  # the cleaner has just removed it
+
+
+def check_recovery(client, earlier, latest, complete_until):
+    """Check that consumers skip nothing, and repeat nothing that they had finished in `earlier`.
+
+    The server has some state between the models `earlier` and `latest`. It may lack the messages after
+    the time `complete_until`.
+    """
+    name = latest.name
+    partitions = sorted(client.stream(name).partitions)
+    # A consumer has seen all of a partition when it gets this message.
+    last = {place_of(client.publish(name, b"last", partition=number)) for number in partitions}
+    stored = {
+        each: message
+        for each, message in consumers.read_messages(client, name, partitions).items()
+        if each not in last
+    }
+    same_messages(
+        "messages", stored, {each: latest.published[each] for each in stored.keys() & latest.published.keys()}
+    )
+    ends = dict(last)
+    covered = {
+        each
+        for each, message in latest.published.items()
+        if each.offset < ends.get(each.partition, 0) or message.timestamp <= complete_until
+    }
+    same("lost messages", covered & latest.messages.keys() - stored.keys(), set())
+    same("erased messages that are back", earlier.erased & stored.keys(), set())
+    for group in latest.groups:
+        required = last | covered.intersection(latest.backlog(group))
+        _recover_group(client, name, group, earlier.groups.get(group), required)
+    for group, queue in latest.queues.items():
+        unfinished = queue.having(State.DUE, State.DEAD).items()
+        required = {each for each, job in unfinished if job.letter in (None, *latest.letters)}
+        forbidden = {each for each, (state, _) in latest.delays.items() if state is State.DELAYED}
+        # The job of a removed message depends on the state that leads to its letter.
+        saved = earlier.queues[group].jobs if group in earlier.queues else {}
+        required = {each for each in required if each in stored or saved.get(each) == queue.jobs[each]}
+        if group in earlier.queues:
+            finished = earlier.queues[group].having(State.DONE, State.DELAYED, State.DROPPED)
+            # A mirror keeps the messages that a purge has removed from its source, and so their jobs.
+            forbidden |= {
+                each for each, job in finished.items() if job.state is State.DONE or each in earlier.messages
+            }
+        _recover_queue(client, name, group, last | required, forbidden - last)
+
+
+def _recover_group(client, name, group, positions, required):
+    # With `new`, a group that has lost its positions skips its backlog.
+    start = "earliest" if positions is None else "new"
+    received = {*map(place_of, consumers.read_as_group(client, name, group, start, required.issubset))}
+    same(f"messages that {group} skips", required - received, set())
+    handled = {
+        each for each in received - required if each.offset <= (positions or {}).get(each.partition, -1)
+    }
+    same(f"older messages that {group} repeats", handled, set())
+
+
+def _recover_queue(client, name, group, required, forbidden):
+    def all_done(taken):
+        return [(job, "done", "") for job, _ in taken]
+
+    if client.cluster.queues(name, group):
+        client.cluster.retry_dead_jobs(name, group)
+    received = [place_of(job) for job in consumers.work(client, name, group, required.issubset, all_done)]
+    same(f"jobs that {group} skips", required.difference(received), set())
+    same(f"finished or delayed jobs that {group} gets", forbidden.intersection(received), set())
+    same(
+        f"jobs that {group} gets twice",
+        {Place(*each) for each in received if received.count(each) > 1},
+        set(),
+    )
