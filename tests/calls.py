@@ -10,19 +10,19 @@ import contextlib
 import itertools
 import queue
 import threading
-import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from typing import Any
 
 import grpc
 import nats
 import pytest
 from nats.aio.msg import Msg
+from waiting import TIMEOUT
+from waiting import until as until  # for the tests that import it from here
 
 from liftbridge.proto import api_pb2
 
-# Seconds after which a test gives up. Only failing tests wait so long.
-TIMEOUT = PATIENCE = 30.0
+PATIENCE = TIMEOUT
 
 ENVELOPE = b"\xb9\x0e\x43\xb4\x00\x08\x00"
 _numbers = itertools.count(1)
@@ -118,15 +118,6 @@ def refused(code: grpc.StatusCode, text: str = "") -> Iterator[None]:
     with pytest.raises(grpc.RpcError) as error:
         yield
     assert (error.value.code(), text in error.value.details()) == (code, True), error.value
-
-
-def until(condition: Callable[[], Any]) -> Any:
-    """Wait for something that another process does, and return what the condition returned."""
-    deadline = time.monotonic() + TIMEOUT
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"it never came: {condition}"
-        time.sleep(0.005)
-    return found
 
 
 def envelope(message: Any, kind: int = 0) -> bytes:

@@ -23,6 +23,7 @@ import no_sync
 import yaml
 from ports import free_port
 from starter import AVAILABLE, Process, Starter
+from waiting import TIMEOUT, until
 
 from liftbridge.nats.embedded import find_nats_server
 from liftbridge.processes import OWN_GROUP
@@ -38,7 +39,12 @@ COMMAND = (sys.executable, "-m", "liftbridge.cli.main")
 
 # What `tests/conftest.py` changes in every server, unless the test sets the key itself. They are passed as
 # environment variables, because released servers refuse unknown keys in a file but ignore unknown variables.
-TEST_SETTINGS = {"busy.polling": "false"}
+TEST_SETTINGS = {
+    "busy.polling": "false",
+    # Background work would change the state under an assertion. `Operator` runs it on request.
+    "clustering.leader.rebalance.enabled": "false",
+    "streams.cleaner.interval": "3650d",
+}
 
 _STARTER = Starter()
 
@@ -211,7 +217,9 @@ class Server:
         self.nats_url = ""
         self.server_id = ""
         self.lines: list[str] = []
+        self._stopped: object = None  # the last process whose exit the test expects
         self._up = threading.Event()
+        self._reader = threading.Thread()
         self._channels: list[grpc.Channel] = []
 
     @property
@@ -228,6 +236,11 @@ class Server:
     def is_up(self) -> bool:
         """Whether the running server has come so far that it serves clients."""
         return self.process is not None and self._up.is_set()
+
+    def alive(self) -> bool:
+        """False if the process has exited although the test has not stopped it."""
+        process = self.process
+        return process is None or process.poll() is None or process is self._stopped
 
     @property
     def pid(self) -> int:
@@ -292,7 +305,8 @@ class Server:
                 env=environment,
                 **OWN_GROUP,
             )
-        threading.Thread(target=self._read, args=(self.process, up), daemon=True).start()
+        self._reader = threading.Thread(target=self._read, args=(self.process, up), daemon=True)
+        self._reader.start()
 
     def start(self) -> Server:
         """Start and wait until the server serves clients."""
@@ -318,16 +332,19 @@ class Server:
         process.stdout.close()
         up.set()  # it ended: whoever waits for it to come up finds out
 
-    def wait_log(self, text: str, seconds: float = 30.0) -> None:
+    def wait_log(self, text: str, seconds: float = TIMEOUT) -> None:
         """Wait until the server has printed `text`."""
-        deadline = time.monotonic() + seconds
-        while text not in self.log:
-            assert time.monotonic() < deadline, f"{text!r} never came; the log is:\n{self.log}"
-            time.sleep(0.01)
+        until(
+            lambda: text in self.log,
+            seconds,
+            alive=self._reader.is_alive,
+            describe=lambda: f"{text!r} is not in the log:\n{self.log}",
+        )
 
     def wait_end(self, seconds: float = 30.0) -> int:
         """Wait for the process to end by itself; returns its exit status."""
         assert self.process is not None
+        self._stopped = self.process
         status = self.process.wait(seconds)
         self.process = None
         return status
@@ -335,14 +352,13 @@ class Server:
     def stop(self, number: int = signal.SIGTERM) -> int:
         """Ask the server to stop; returns its exit status."""
         assert self.process is not None
+        self._stopped = self.process
         self.process.send_signal(number)
         return self.wait_end()
 
     def kill(self) -> None:
         """kill -9."""
-        assert self.process is not None
-        self.process.kill()
-        self.wait_end()
+        self.stop(signal.SIGKILL)
 
     def api(self, credentials: grpc.ChannelCredentials | None = None, **options: Any) -> Api:
         """grpcio stubs on a new channel to the server, over TLS with `credentials`."""
@@ -402,11 +418,12 @@ class Nats:
         self.process = subprocess.Popen(
             [str(find_nats_server()), "-c", str(file)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
-        deadline = time.monotonic() + START_SECONDS
-        while not (found := [path for path in ports.iterdir() if path.stat().st_size]):
-            assert self.process.poll() is None, "nats-server ended at start"
-            assert time.monotonic() < deadline, "nats-server told no port"
-            time.sleep(0.01)
+        found = until(
+            lambda: [path for path in ports.iterdir() if path.stat().st_size],
+            START_SECONDS,
+            alive=lambda: self.process.poll() is None,
+            describe=lambda: f"nats-server has not reported its port; its configuration is {file}",
+        )
         self.port = int(yaml.safe_load(found[0].read_text())["nats"][0].rpartition(":")[2])
         return self
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 from calls import TIMEOUT
@@ -11,12 +12,14 @@ from servers import until
 from liftbridge.proto import cluster_pb2
 
 _SERVICE = cluster_pb2.DESCRIPTOR.services_by_name["Cluster"]
+_NEVER_MS = itertools.count(10**12)  # a different interval each time, and always decades
 
 
 class Operator:
     """Calls to one server: `operator.DrainBroker(broker="s1")` returns the response."""
 
     def __init__(self, server: Server, **options: Any) -> None:
+        self._server = server
         self._channel = server.api(**options).channel
 
     def __getattr__(self, name: str) -> Any:
@@ -37,4 +40,25 @@ class Operator:
 
     def wait_still(self) -> None:
         """Wait until no replica moves."""
-        until(lambda: not self.Status().moving)
+        until(lambda: not self.Status().moving, alive=self._server.alive)
+
+    def restore_preferred_leaders(self, stream: str = "") -> None:
+        """Move leaderships back to their preferred servers, and wait for that. In tests nothing else does."""
+        until(
+            lambda: not any(each.refusal for each in self.ElectLeaders(stream=stream).partitions),
+            alive=self._server.alive,
+        )
+
+    def clean(self, stream: str) -> None:
+        """Run retention and compaction of a stream now, and wait until they have removed something.
+
+        In tests the cleaner runs only for streams that set a `cleanerInterval`.
+        """
+        before = self._stored(stream)
+        # Any change of settings starts the cleaner.
+        interval = cluster_pb2.StreamSettings(cleaner_interval=next(_NEVER_MS))
+        self.EditStream(stream=stream, settings=interval)
+        until(lambda: self._stored(stream) < before, alive=self._server.alive)
+
+    def _stored(self, stream: str) -> int:
+        return sum(sum(each.bytes) for each in self.DescribeStreams(streams=[stream]).streams)

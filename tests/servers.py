@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Iterator, Sequence
+import functools
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import grpc
+import waiting
 from calls import TIMEOUT
 from harness import Api, Nats, Server
 
 from liftbridge.proto import api_pb2
+
+# A server that is starting, or does not know a stream yet, answers with errors.
+until = functools.partial(waiting.until, retry_on=grpc.RpcError)
+
+# For clusters in which no server dies: one that the machine starves of processor time stays a member.
+NO_FAILOVER = {"clustering.session.timeout": "15s"}
 
 
 class Servers:
@@ -86,11 +93,15 @@ class Servers:
         """Those that run."""
         return (server for server in self.all if server.process is not None)
 
+    def alive(self) -> bool:
+        """Whether no server has exited without the test knowing."""
+        return all(server.alive() for server in self.all)
+
     def wait_members(self, count: int) -> None:
         """Wait until every running server knows of so many that take part."""
         for server in self.running():
             api = server.api()
-            until(lambda api=api: len(metadata(api).brokers) == count)
+            until(lambda api=api: len(metadata(api).brokers) == count, alive=self.alive)
 
     def any_api(self) -> Api:
         """Stubs to one that runs."""
@@ -117,7 +128,7 @@ class Servers:
 
     def leader_of(self, stream: str, partition: int = 0) -> Server:
         """Who leads a partition, as soon as the servers agree on somebody who runs."""
-        return until(lambda: self._leader(stream, partition))
+        return until(lambda: self._leader(stream, partition), alive=self.alive)
 
     def _leader(self, stream: str, partition: int) -> Server | None:
         leaders = {described(self._api(server), stream, partition).leader for server in self.running()}
@@ -136,19 +147,6 @@ def described(api: Api, stream: str, partition: int = 0) -> Any:
     """What a server says of a partition."""
     (found,) = metadata(api, stream).streamMetadata
     return found.partitions[partition]
-
-
-def until(condition: Callable[[], Any], seconds: float = TIMEOUT) -> Any:
-    """Wait until something is true; returns it. Servers that are not there (yet) make nothing true."""
-    deadline = time.monotonic() + seconds
-    pause = 0.005
-    while True:
-        with contextlib.suppress(grpc.RpcError):
-            if found := condition():
-                return found
-        assert time.monotonic() < deadline, "it never came true"
-        time.sleep(pause)
-        pause = min(pause * 1.2, 0.05)  # what takes longer is asked for less often
 
 
 def messages(api: Api, stream: str, count: int, partition: int = 0, **fields: Any) -> Sequence[Any]:

@@ -29,6 +29,7 @@ import trio
 from calls import TIMEOUT, NatsClient
 from harness import Api, Nats
 from small_disk import MIB, Disk
+from waiting import until_async
 
 from liftbridge.broker.app import Server
 from liftbridge.broker.cluster.part import Metadata
@@ -53,14 +54,6 @@ USERS = (
 ALLOWED, DENIED = USERS.format('"elsewhere"'), USERS.format('"orders"')
 LARGE = b"x" * 300_000
 BLOCK = 4096  # of the file system
-
-
-async def until(condition: Callable[[], Any]) -> Any:
-    """Wait for something that comes by itself, and return it."""
-    with trio.fail_after(2 * TIMEOUT):
-        while not (found := condition()):
-            await trio.sleep(0.005)
-    return found
 
 
 class Scene:
@@ -290,10 +283,10 @@ async def _publish_in_vain(scene: Scene) -> None:
 @brings("NATS is gone", "NATS")
 async def _(scene: Scene) -> AsyncIterator[None]:
     scene.nats.stop()
-    await until(lambda: not any(each.connected for each in scene.parts[Connections]._to_nats))
+    await until_async(lambda: not any(each.connected for each in scene.parts[Connections]._to_nats))
     yield
     await trio.to_thread.run_sync(scene.nats.start)
-    await until(lambda: all(each.connected for each in scene.parts[Connections]._to_nats))
+    await until_async(lambda: all(each.connected for each in scene.parts[Connections]._to_nats))
 
 
 @brings("NATS refuses the subscription", "NATS does not deliver 'orders'")
@@ -367,7 +360,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 
 @brings("too many open files for an idle log", "Too many open files")
 async def _(scene: Scene) -> AsyncIterator[None]:
-    await until(scene.partition.data.log.writer.release_descriptor)  # its descriptor is given back
+    await until_async(scene.partition.data.log.writer.release_descriptor)  # its descriptor is given back
     descriptor = os.open("/", os.O_RDONLY)
     os.close(descriptor)
     with _limited(resource.RLIMIT_NOFILE, descriptor):
@@ -444,7 +437,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
     await other.start()
     await scene.create("both", replicationFactor=2, minIsr=api_pb2.NullableInt32(value=2))
     scene.stream = "both"
-    await until(lambda: scene.partition.problem is None)
+    await until_async(lambda: scene.partition.problem is None)
     leader = scene if scene.partition.model.leader == scene.parts[Metadata].controller.broker else other
     leader.stream = "both"
     await leader.publish(b"before")

@@ -6,8 +6,9 @@ from functools import partial
 import grpc
 import pytest
 from calls import ack_of, envelope
-from partition_faults import BRINGERS, KEY, LARGE, OTHER_KEY, failing_disk, scene_of, until
+from partition_faults import BRINGERS, KEY, LARGE, OTHER_KEY, failing_disk, scene_of
 from partition_reports import reports
+from waiting import until_async
 
 from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.partition_health import FAULTS, Cause
@@ -22,7 +23,7 @@ NO_ACK = (Cause.NO_LEADER,)
 async def test_fault_is_reported_until_it_ends(fault, tmp_path):
     async with scene_of(fault, tmp_path) as scene:
         async with scene.trouble():
-            problem = await until(lambda: scene.partition.problem)
+            problem = await until_async(lambda: scene.partition.problem)
             assert (problem.cause, problem.stores, problem.reads) == (fault.cause, fault.stores, fault.reads)
             assert scene.says in str(problem)
             had = [b"before"] if scene.stream != "late" else []
@@ -31,7 +32,7 @@ async def test_fault_is_reported_until_it_ends(fault, tmp_path):
             await check_publishers(scene, fault)
             # It is tried again, and the cause lasts.
             assert scene.partition.problem.cause is fault.cause
-        await until(lambda: scene.partition.problem is None)
+        await until_async(lambda: scene.partition.problem is None)
         if fault.stores:
             had.append(b"meanwhile")
         await scene.publish(b"after")
@@ -99,8 +100,8 @@ async def two_replicas(scene):
     await scene.create("both", replicationFactor=2)
     for each in both:
         each.stream = "both"
-    leader = await until(lambda: leader_of(both))
-    await until(lambda: len(leader.partition.model.isr) == 2)
+    leader = await until_async(lambda: leader_of(both))
+    await until_async(lambda: len(leader.partition.model.isr) == 2)
     return sorted(both, key=lambda each: each is not leader)
 
 
@@ -116,15 +117,15 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
         with failing_disk(first):
             with pytest.raises(grpc.RpcError):
                 await first.publish(LARGE)
-            await until(lambda: leader_of([second]))
+            await until_async(lambda: leader_of([second]))
             assert first.partition.problem.cause is Cause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
-            await until(lambda: first.partition.data.role.refusals is None)
+            await until_async(lambda: first.partition.data.role.refusals is None)
             await first.parts[Connections].streams.flush()
             await second.publish(b"meanwhile")
-        await until(lambda: len(second.partition.model.isr) == 2)
+        await until_async(lambda: len(second.partition.model.isr) == 2)
         assert first.partition.problem is None
-        leader = await until(lambda: leader_of([first, second]))
+        leader = await until_async(lambda: leader_of([first, second]))
         await leader.publish(b"after")
         values = [value for value in await leader.read() if value != LARGE]
         assert values == [b"before", b"meanwhile", b"after"]
@@ -137,13 +138,13 @@ async def test_server_started_on_a_full_disk_reads_and_deletes(tmp_path):
         for _ in range(20):
             await scene.publish(LARGE)
         scene.stream = "orders"
-        await until(lambda: (scene.data_dir / "reserve").exists())
+        await until_async(lambda: (scene.data_dir / "reserve").exists())
         scene.disk.leave(0)
         await scene.stop()
         await scene.start()
         assert await scene.read() == [b"before"]
         await scene.call("DeleteStream", api_pb2.DeleteStreamRequest(name="large"))
-        await until(lambda: scene.disk.free > 10 * len(LARGE))
+        await until_async(lambda: scene.disk.free > 10 * len(LARGE))
         await scene.publish(b"after")
         assert await scene.read() == [b"before", b"after"]
 
@@ -158,23 +159,23 @@ async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
         await scene.create("both", replicationFactor=2)
         for each in both:
             each.stream = "both"
-        leader = await until(
+        leader = await until_async(
             lambda: next((each for each in both if each.partition.state is State.LEADING), None)
         )
         assert await leader.publish(b"before") == 0
 
         await restart(both, OTHER_KEY)
         for each in both:
-            await until(lambda each=each: each.partition.problem)
+            await until_async(lambda each=each: each.partition.problem)
             assert each.partition.problem.cause is Cause.KEY_MISSING
 
         await restart(both, KEY)
-        leader = await until(
+        leader = await until_async(
             lambda: next((each for each in both if each.partition.state is State.LEADING), None)
         )
         assert await leader.publish(b"after") == 1
         assert await leader.read() == [b"before", b"after"]
-        await until(lambda: len(leader.partition.model.isr) == 2)
+        await until_async(lambda: len(leader.partition.model.isr) == 2)
 
 
 async def restart(scenes, key):

@@ -8,6 +8,7 @@ from calls import TIMEOUT, fresh, partition_metadata, read_all
 from client_support import both_backends, in_thread, run
 from harness import Server
 from relay import Relay
+from waiting import until
 
 import liftbridge.client as lc
 from liftbridge.client.routing import Router
@@ -41,11 +42,6 @@ def earlier(monkeypatch):
     monkeypatch.setattr(Router, "takes_numbers", takes_numbers)
 
 
-async def until(condition) -> None:
-    while not await in_thread(condition):
-        await anyio.sleep(0.01)
-
-
 def exists(api, name) -> bool:
     response = api.FetchMetadata(api_pb2.FetchMetadataRequest(streams=[name]), timeout=30)
     return response.streamMetadata[0].error == api_pb2.StreamMetadata.OK
@@ -64,7 +60,7 @@ async def answered_in_vain(relay, carried_out, call):
     relay.lose_answers()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(work)
-        await until(carried_out)
+        await in_thread(until, carried_out)
         relay.cut()
     return outcome[0]
 
@@ -126,7 +122,7 @@ def test_messages_of_a_publisher_whose_acks_are_lost_are_stored_once_and_in_orde
                 await (await publisher.send(b"first"))
                 relay.lose_answers()
                 futures = await publisher.send_batch(values)
-                await until(lambda: partition_metadata(api, name).newestOffset == 100)
+                await in_thread(until, lambda: partition_metadata(api, name).newestOffset == 100)
                 relay.cut(refuse=True)
                 while publisher._open:
                     await anyio.sleep(0.01)
@@ -165,7 +161,7 @@ def test_message_behind_a_cancelled_one_is_not_taken_for_it(shared, relay):
             relay.lose_answers()
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(client.publish, name, b"cancelled")
-                await until(lambda: partition_metadata(api, name).newestOffset == 1)
+                await in_thread(until, lambda: partition_metadata(api, name).newestOffset == 1)
                 tasks.cancel_scope.cancel()
             relay.cut()
             assert (await client.publish(name, b"next")).offset == 2
@@ -219,7 +215,7 @@ def test_earlier_server_gets_each_message_of_a_publisher_once_without_at_least_o
                 await (await publisher.send(b"zero"))
                 relay.lose_answers()
                 futures = await publisher.send_batch([b"one", b"two"])
-                await until(lambda: partition_metadata(api, name).newestOffset == 2)
+                await in_thread(until, lambda: partition_metadata(api, name).newestOffset == 2)
                 relay.cut()
                 for future in futures:
                     with pytest.raises(lc.UnknownOutcomeError, match="its ack was lost"):
@@ -245,7 +241,7 @@ def test_messages_resent_to_an_earlier_server_keep_their_order_before_new_ones(
                 await (await publisher.send(b"first"))
                 relay.lose_answers()
                 futures = await publisher.send_batch(values)
-                await until(lambda: partition_metadata(api, name).newestOffset == 10)
+                await in_thread(until, lambda: partition_metadata(api, name).newestOffset == 10)
                 relay.cut(refuse=True)
                 while publisher._open:
                     await anyio.sleep(0.01)

@@ -7,7 +7,7 @@ process of the test, so that it can say what happens between them, and when.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 from calls import TIMEOUT, NatsClient, ack_of, envelope
 from harness import Nats
+from waiting import until_async
 
 from liftbridge.broker.app import Server
 from liftbridge.broker.cluster.part import Metadata
@@ -55,12 +56,6 @@ async def two(directory: Path) -> AsyncIterator[tuple[Client, Nats, dict[str, Pa
             nursery.cancel_scope.cancel()
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for something that comes by itself."""
-    while not condition():
-        await trio.sleep(0.005)
-
-
 def message(number: int) -> bytes:
     """A message that wants an ack."""
     return envelope(api_pb2.Message(value=b"%d" % number, ackInbox="acks", correlationId=str(number)))
@@ -86,27 +81,27 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
         with NatsClient(nats.url) as publisher:
             acks = publisher.subscribe("acks")
             publisher.publish("orders", message(0), message(1))
-            await until(lambda: old.counts.messages_received == 2)
+            await until_async(lambda: old.counts.messages_received == 2)
             before, leading = old.data.log.next_offset, old.leading
             # Not a hand-over, which would store them first: the old leader is told that it is none.
             change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
             await controller.propose(ChangeLeaders((change,)))
-            await until(lambda: old.model.leader == successor)
+            await until_async(lambda: old.model.leader == successor)
             # Later messages could reach the old leader otherwise, which sends them on out of order.
-            await until(lambda: new.state is State.LEADING)
+            await until_async(lambda: new.state is State.LEADING)
             # The reader of its NATS connection comes round, with what was in the batch.
             old.data.settings = replace(old.settings, batch_max_time=0)
             leading.on_messages()
             assert old.data.log.next_offset == before
-            await until(lambda: acks.qsize() == 2)
+            await until_async(lambda: acks.qsize() == 2)
             refused = [ack_of(acks.get().data) for _ in range(2)]
             assert {(ack.correlationId, ack.ackError) for ack in refused} == {
                 ("0", api_pb2.Ack.UNKNOWN),
                 ("1", api_pb2.Ack.UNKNOWN),
             }
             publisher.publish("orders", *(message(number) for number in range(2, 5)))
-            await until(lambda: acks.qsize() == 3)
-        await until(lambda: old.data.high_watermark == new.data.high_watermark == 2)
+            await until_async(lambda: acks.qsize() == 3)
+        await until_async(lambda: old.data.high_watermark == new.data.high_watermark == 2)
         assert stored(old) == stored(new)
         async with client.subscribe("orders", start="earliest", stop=2) as messages:
             assert [each.value async for each in messages] == [b"2", b"3", b"4"]

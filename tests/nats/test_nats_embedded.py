@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -18,6 +18,7 @@ import trio
 import trio.testing
 import trustme
 from nats_connections import check_works, connected, running
+from waiting import until_async
 
 from liftbridge.nats import embedded
 from liftbridge.nats.embedded import EmbeddedNats, EmbeddedNatsError, find_nats_server
@@ -31,13 +32,6 @@ def make(runtime_dir: Path, **options: object) -> EmbeddedNats:
     if "config_file" not in options:
         options = {"host": "127.0.0.1", "port": 0} | options
     return EmbeddedNats(log_to=LOG, runtime_dir=runtime_dir, **options)  # type: ignore[arg-type]
-
-
-async def until(condition: Callable[[], bool], seconds: float = 20) -> None:
-    """Wait for something that another process does."""
-    with trio.fail_after(seconds):
-        while not condition():
-            await trio.sleep(0.01)
 
 
 def alive(pid: int) -> bool:
@@ -136,8 +130,8 @@ async def test_embedded_server_passes_messages_and_stops_with_its_owner(
     assert pid is not None and alive(pid)
     nursery.cancel_scope.cancel()
     with trio.CancelScope(shield=True):
-        await until(lambda: not alive(pid) and free(*address(url)))
-        await until(lambda: guards(tmp_path) == [])
+        await until_async(lambda: not alive(pid) and free(*address(url)))
+        await until_async(lambda: guards(tmp_path) == [])
     assert nats.restarts == 0
 
 
@@ -158,7 +152,7 @@ async def test_cancelled_start_leaves_no_process(tmp_path: Path) -> None:
             for _ in range(checkpoints):
                 await trio.lowlevel.checkpoint()
             nursery.cancel_scope.cancel()
-        await until(lambda: guards(tmp_path) == [])
+        await until_async(lambda: guards(tmp_path) == [])
 
 
 async def test_dead_embedded_server_is_restarted_on_the_same_port(
@@ -170,15 +164,17 @@ async def test_dead_embedded_server_is_restarted_on_the_same_port(
         first = nats.pid
         assert first is not None
         os.kill(first, signal.SIGKILL)
-        await until(lambda count=count, first=first: nats.restarts == count and nats.pid not in (None, first))
-        await until(lambda: accepts(url))
+        await until_async(
+            lambda count=count, first=first: nats.restarts == count and nats.pid not in (None, first)
+        )
+        await until_async(lambda: accepts(url))
         async with open_client(url) as client:
             await client.connect()
     assert nats.client_url == url
     deaths = [record for record in caplog.records if "was killed by SIGKILL" in record.getMessage()]
     assert len(deaths) == 2 and all(record.levelno == logging.ERROR for record in deaths)
     assert [re.findall(r"[\d.]+ s$", record.getMessage()) for record in deaths] == [["0.1 s"], ["0.2 s"]]
-    await until(lambda: len(guards(tmp_path)) == 2)
+    await until_async(lambda: len(guards(tmp_path)) == 2)
 
 
 OWNER = """
@@ -209,8 +205,8 @@ async def test_embedded_server_ends_with_a_killed_owner(tmp_path: Path) -> None:
             host, port = address(url)
             assert alive(int(pid)) and not free(host, port)
             owner.send_signal(signal.SIGKILL)
-        await until(lambda pid=pid, host=host, port=port: not alive(int(pid)) and free(host, port))
-        await until(lambda: guards(tmp_path) == [])
+        await until_async(lambda pid=pid, host=host, port=port: not alive(int(pid)) and free(host, port))
+        await until_async(lambda: guards(tmp_path) == [])
 
 
 async def test_embedded_server_ignores_ctrl_c(nursery: trio.Nursery, tmp_path: Path) -> None:
@@ -258,7 +254,7 @@ async def test_server_that_never_listens_is_stopped(
     program.chmod(0o755)
     message = await fails(make(tmp_path / "run", program=program))
     assert "does not start: it did not accept clients within 10 s" in message
-    await until(lambda: guards(tmp_path) == [])  # the guard ends by itself, a moment later
+    await until_async(lambda: guards(tmp_path) == [])  # the guard ends by itself, a moment later
 
 
 async def test_a_server_that_ignores_sigterm_is_killed(
@@ -268,7 +264,7 @@ async def test_a_server_that_ignores_sigterm_is_killed(
     program.write_text("#!/bin/sh\ntrap '' TERM\nwhile :; do sleep 1; done\n")
     program.chmod(0o755)
     assert "within 10 s" in await fails(make(tmp_path / "run", program=program))
-    await until(lambda: guards(tmp_path) == [])  # the guard ends by itself, a moment later
+    await until_async(lambda: guards(tmp_path) == [])  # the guard ends by itself, a moment later
 
 
 async def test_configuration_file_replaces_all_settings(nursery: trio.Nursery, tmp_path: Path) -> None:
@@ -375,9 +371,9 @@ async def test_log_lines_of_the_embedded_server_keep_their_levels(
     def seen(level: int, part: str) -> bool:
         return any(record.levelno == level and part in record.getMessage() for record in caplog.records)
 
-    await until(lambda: seen(logging.INFO, "Server is ready"))
-    await until(lambda: seen(logging.DEBUG, "Client connection created"))
-    await until(lambda: seen(logging.ERROR, "parse") or seen(logging.ERROR, "parser"))
+    await until_async(lambda: seen(logging.INFO, "Server is ready"))
+    await until_async(lambda: seen(logging.DEBUG, "Client connection created"))
+    await until_async(lambda: seen(logging.ERROR, "parse") or seen(logging.ERROR, "parser"))
     assert all(record.getMessage() == record.getMessage().strip() for record in caplog.records)
 
 

@@ -1,11 +1,10 @@
 """Messages with a time to live, published and subscribed in every way."""
 
-import time
-
 import grpc
 import pytest
 from calls import NatsClient, create, drain, publish, subscribe
 from harness import Server
+from waiting import until
 
 from liftbridge.proto.api_pb2 import PublishRequest
 
@@ -23,13 +22,6 @@ def values(api, **options):
     messages, status = drain(call)
     assert status == grpc.StatusCode.RESOURCE_EXHAUSTED
     return [message.value for message in messages]
-
-
-def until(condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_expired_messages_are_not_delivered(server):

@@ -5,7 +5,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from nats_connections import SECONDS, connected, start
+from nats_connections import connected, start
+from waiting import until_async
 
 from liftbridge.broker.cluster import nats_paths
 from liftbridge.broker.cluster.nats_paths import NatsPaths
@@ -82,12 +83,6 @@ def paths(broker, connection, everybody, gaps):
     return NatsPaths(broker, others, connection, connection, "a-b.ack", ask, gaps)
 
 
-async def until(condition):
-    with trio.fail_after(SECONDS):
-        while not condition():
-            await trio.sleep(0.01)
-
-
 async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, monkeypatch):
     monkeypatch.setattr(nats_paths, "CHECK_SECONDS", 0.05)
     monkeypatch.setattr(nats_paths, "ARRIVAL_SECONDS", 0.5)
@@ -102,16 +97,18 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
         everybody["s2"] = paths("s2", two, everybody, gaps)
         for each in ("s1", "s2"):
             nursery.start_soon(everybody[each].run)
-        await until(lambda: {"s1", "s2"} <= everybody["s2"]._paths.keys() and not everybody["s2"].broken)
+        await until_async(
+            lambda: {"s1", "s2"} <= everybody["s2"]._paths.keys() and not everybody["s2"].broken
+        )
         network.cut()
-        await until(lambda: everybody["s2"].broken)
+        await until_async(lambda: everybody["s2"].broken)
         (broker, reason), *rest = everybody["s2"].broken.items()
         assert (broker, rest) == ("s1", [])
         assert "does not deliver from a, the NATS server of s1, to b, that of s2" in reason
-        await until(lambda: everybody["s1"].broken)
+        await until_async(lambda: everybody["s1"].broken)
         assert gaps.last is None
         network.cut(is_cut=False)
-        await until(lambda: not everybody["s2"].broken)
+        await until_async(lambda: not everybody["s2"].broken)
         assert gaps.count == 1
         assert str(gaps.shown).startswith("messages that programs published on NATS between ")
         assert reason in str(gaps.shown)

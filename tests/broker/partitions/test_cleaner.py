@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 import trio.testing
+from waiting import spin_until
 
 from liftbridge.broker.partitions.cleaner import Cleaner
 from liftbridge.broker.partitions.partition import State
@@ -101,12 +102,6 @@ async def wait_idle():
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def until(condition):
-    """Wait for the end of jobs in threads; the clock stands still."""
-    while not condition():
-        await trio.lowlevel.checkpoint()
-
-
 @pytest.fixture
 def clock(mock_clock):
     return mock_clock
@@ -152,11 +147,11 @@ async def test_job_removes_messages_beyond_the_limits(clock, cleaner, open_log):
     partition = Cleaned(open_log())
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: partition.turns)
+    await spin_until(lambda: partition.turns)
     assert (partition.log.start_offset, partition.log.next_offset) == (2, 3)
     fill(partition.log, 1)
     clock.jump(INTERVAL)
-    await until(lambda: partition.turns == 2)
+    await spin_until(lambda: partition.turns == 2)
     assert partition.log.start_offset == 3
 
 
@@ -168,7 +163,7 @@ async def test_follower_removes_up_to_the_leaders_log_start(clock, cleaner, open
     for turn, leader_start in enumerate([0, 1, 1, 3], start=1):
         partition.leader_start = leader_start
         clock.jump(INTERVAL)
-        await until(lambda turn=turn: partition.turns == turn)
+        await spin_until(lambda turn=turn: partition.turns == turn)
         assert (partition.log.start_offset, partition.log.next_offset) == (leader_start, 3)
     fill(partition.log, 1)
     assert offsets(partition.log) == [3]
@@ -179,7 +174,7 @@ async def test_follower_log_is_compacted(clock, cleaner, open_log):
     partition.state = State.FOLLOWING
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: partition.changes)
+    await spin_until(lambda: partition.changes)
     assert offsets(partition.log) == [1, 2]
 
 
@@ -190,9 +185,9 @@ async def test_partition_has_one_job_at_a_time(clock, cleaner, open_log):
     with busy.log.writer.sync_lock:  # its disk is slow: the job has begun and waits
         for turn in range(1, 4):
             clock.jump(INTERVAL)
-            await until(lambda turn=turn: other.turns == turn)
+            await spin_until(lambda turn=turn: other.turns == turn)
         assert busy.turns == 0
-    await until(lambda: busy.turns)
+    await spin_until(lambda: busy.turns)
     assert busy.turns == 1, "what it missed is not made up for"
 
 
@@ -206,7 +201,7 @@ async def test_number_of_threads_is_limited_to_workers(clock, cleaner, open_log)
         cleaner.add(waiting)
         await jump(clock, INTERVAL)
         assert waiting.turns == 0
-    await until(lambda: waiting.turns)
+    await spin_until(lambda: waiting.turns)
 
 
 async def test_after_discard_a_job_ends_and_none_begins(clock, cleaner, open_log):
@@ -228,7 +223,7 @@ async def test_after_discard_a_job_ends_and_none_begins(clock, cleaner, open_log
     cleaner.discard(working)
     cleaner.add(working)
     clock.jump(2 * INTERVAL)  # one is not enough: the first job begins at the end of a step of the interval
-    await until(lambda: working.turns == 2)
+    await spin_until(lambda: working.turns == 2)
 
 
 async def test_discarded_partitions_take_no_memory(cleaner):
@@ -245,12 +240,12 @@ async def test_failed_log_fails_only_its_partition(clock, cleaner, open_log):
     cleaner.add(failing)
     cleaner.add(other)
     clock.jump(INTERVAL)
-    await until(lambda: failing.turns and other.turns)
+    await spin_until(lambda: failing.turns and other.turns)
     (reason,) = failing.failures
     assert "the disk is gone" in reason
     assert other.failures == []
     clock.jump(INTERVAL)
-    await until(lambda: failing.turns == 2 and other.turns == 2)
+    await spin_until(lambda: failing.turns == 2 and other.turns == 2)
     assert len(failing.failures) == 1, "a partition that does not lead is left alone"
 
 
@@ -261,13 +256,13 @@ async def test_failed_removal_is_retried(clock, cleaner, open_log, caplog):
     first.mkdir()
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: partition.turns)
+    await spin_until(lambda: partition.turns)
     (line,) = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert str(first) in line.getMessage()
     assert partition.state is State.LEADING
     first.rmdir()
     clock.jump(INTERVAL)
-    await until(lambda: partition.turns == 2)
+    await spin_until(lambda: partition.turns == 2)
     assert len(list(partition.log.directory.glob("*.log"))) == 1
 
 
@@ -276,7 +271,7 @@ async def test_log_closed_during_a_job_is_not_a_failure(clock, cleaner, open_log
     partition.log.close()
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: partition.turns)
+    await spin_until(lambda: partition.turns)
     assert partition.failures == []
 
 
@@ -321,13 +316,13 @@ async def test_compacted_stream_keeps_the_last_message_of_each_key(clock, cleane
     cleaner.add(compacted)
     cleaner.add(other)
     clock.jump(INTERVAL)
-    await until(lambda: compacted.changes)
+    await spin_until(lambda: compacted.changes)
     # The last sealed one and the one in the active segment, which is not touched.
     assert offsets(compacted.log) == [1, 2]
     assert (offsets(other.log), other.changes) == ([0, 1, 2], 0)
     fill(compacted.log, 2)
     clock.jump(INTERVAL)
-    await until(lambda: compacted.changes == 2)
+    await spin_until(lambda: compacted.changes == 2)
     assert offsets(compacted.log) == [3, 4]
 
 
@@ -341,10 +336,10 @@ async def test_compaction_with_too_many_keys_continues_until_complete(clock, cle
     cleaner.add(large)
     cleaner.add(other)
     clock.jump(INTERVAL)
-    await until(lambda: large.changes and other.changes)
+    await spin_until(lambda: large.changes and other.changes)
     assert len(offsets(large.log)) > 202
     for _ in range(20):
-        await until(lambda: len(cleaner._heap) == 2)  # nothing is at work
+        await spin_until(lambda: len(cleaner._heap) == 2)  # nothing is at work
         clock.jump(INTERVAL / 100)
         await wait_idle()
     assert len(offsets(large.log)) == 202, "one of each key, and the last one"
@@ -356,10 +351,10 @@ async def test_run_without_removals_notifies_nobody(clock, cleaner, open_log):
     partition = Cleaned(open_log(compact=True))
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: partition.changes)
+    await spin_until(lambda: partition.changes)
     for turn in (2, 3):
         clock.jump(INTERVAL)
-        await until(lambda turn=turn: partition.turns == turn and cleaner._heap)
+        await spin_until(lambda turn=turn: partition.turns == turn and cleaner._heap)
     assert partition.changes == 1
 
 
@@ -398,13 +393,13 @@ async def test_compactions_do_not_delay_retention(clock, nursery, open_log, stuc
     slow, other = Cleaned(open_log(compact=True)), Cleaned(open_log())
     cleaner.add(slow)
     clock.jump(INTERVAL)
-    await until(lambda: stuck.waiting)
+    await spin_until(lambda: stuck.waiting)
     cleaner.add(other)
     clock.jump(INTERVAL)
-    await until(lambda: other.turns)
+    await spin_until(lambda: other.turns)
     assert (slow.turns, slow.changes) == (1, 0)
     stuck.release.set()
-    await until(lambda: slow.changes)
+    await spin_until(lambda: slow.changes)
 
 
 @pytest.mark.parametrize(
@@ -424,9 +419,9 @@ async def test_number_of_concurrent_compactions_is_limited(
     for partition in partitions:
         cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: stuck.waiting == most and all(partition.turns for partition in partitions))
+    await spin_until(lambda: stuck.waiting == most and all(partition.turns for partition in partitions))
     stuck.release.set()
-    await until(lambda: all(partition.changes for partition in partitions))
+    await spin_until(lambda: all(partition.changes for partition in partitions))
     assert stuck.most == most
 
 
@@ -437,13 +432,13 @@ async def test_stream_at_its_limit_does_not_delay_another(clock, nursery, open_l
     for partition in first:
         cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: all(partition.turns for partition in first))
+    await spin_until(lambda: all(partition.turns for partition in first))
     cleaner.add(other)
     clock.jump(INTERVAL)
-    await until(lambda: stuck.waiting == 2)
+    await spin_until(lambda: stuck.waiting == 2)
     assert other.turns == 1
     stuck.release.set()
-    await until(lambda: other.changes and all(partition.changes for partition in first))
+    await spin_until(lambda: other.changes and all(partition.changes for partition in first))
 
 
 async def test_waiting_partition_is_discarded_at_once(clock, nursery, open_log, stuck):
@@ -452,13 +447,13 @@ async def test_waiting_partition_is_discarded_at_once(clock, nursery, open_log, 
     for partition in partitions:
         cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: stuck.waiting and all(partition.turns for partition in partitions))
+    await spin_until(lambda: stuck.waiting and all(partition.turns for partition in partitions))
     (waiting,) = [partition for partition in partitions if cleaner._entries[partition].idle is None]
     cleaner.discard(waiting)
     await cleaner.wait_idle(waiting)
     stuck.release.set()
     (working,) = {*partitions} - {waiting}
-    await until(lambda: working.changes)
+    await spin_until(lambda: working.changes)
     assert waiting.changes == 0
 
 
@@ -467,7 +462,7 @@ async def test_closing_a_log_ends_its_compaction(clock, nursery, open_log, stuck
     partition = Cleaned(open_log(compact=True))
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: stuck.waiting)
+    await spin_until(lambda: stuck.waiting)
     cleaner.discard(partition)
     await trio.to_thread.run_sync(partition.log.close)
     stuck.release.set()
@@ -480,7 +475,7 @@ async def test_stop_ends_waiting_compactions(clock, nursery, open_log, stuck):
     partition = Cleaned(open_log(compact=True))
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await until(lambda: stuck.waiting)
+    await spin_until(lambda: stuck.waiting)
     cleaner.stop()
     await cleaner.wait_idle(partition)
     assert (stuck.waiting, partition.failures, partition.changes) == (0, [], 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 from metadata_cases import create
+from waiting import spin_until
 
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.datadir.identity import DataDirectory
@@ -58,12 +59,6 @@ async def wait_idle(controller):
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def until(condition):
-    """Wait for a condition without advancing the clock."""
-    while not condition():
-        await trio.lowlevel.checkpoint()
-
-
 async def test_each_member_is_removed_after_its_own_timeout(controller, groups, mock_clock):
     seen = applied(controller)
     members = {name: (await groups.join("g", name, ["a"])).members[name] for name in ("c1", "c2", "c3")}
@@ -73,7 +68,7 @@ async def test_each_member_is_removed_after_its_own_timeout(controller, groups, 
     await wait_idle(controller)
     assert [operation for operation in seen if isinstance(operation, LeaveGroup)] == []
     mock_clock.jump(1)
-    await until(lambda: list(controller.state.groups["g"].members) == ["c2"])
+    await spin_until(lambda: list(controller.state.groups["g"].members) == ["c2"])
     assert {operation for operation in seen if isinstance(operation, LeaveGroup)} == {
         LeaveGroup("g", name, members[name].joined, expired=True) for name in ("c1", "c3")
     }
@@ -81,7 +76,7 @@ async def test_each_member_is_removed_after_its_own_timeout(controller, groups, 
     await wait_idle(controller)
     assert "g" in controller.state.groups
     mock_clock.jump(1)
-    await until(lambda: "g" not in controller.state.groups)
+    await spin_until(lambda: "g" not in controller.state.groups)
 
 
 async def test_member_that_joins_again_gets_a_new_timeout(controller, groups, mock_clock):
@@ -91,9 +86,9 @@ async def test_member_that_joins_again_gets_a_new_timeout(controller, groups, mo
     await groups.leave("g", "c1")
     await groups.join("g", "c1", ["a"])
     mock_clock.jump(5)
-    await until(lambda: list(controller.state.groups["g"].members) == ["c1"])
+    await spin_until(lambda: list(controller.state.groups["g"].members) == ["c1"])
     mock_clock.jump(5)
-    await until(lambda: "g" not in controller.state.groups)
+    await spin_until(lambda: "g" not in controller.state.groups)
 
 
 async def test_request_during_other_operations_renews_the_membership(controller, groups, mock_clock):
@@ -126,7 +121,7 @@ async def test_member_being_removed_gets_an_error(controller, groups, mock_clock
         groups.assignments("g", "c1", epoch)
     assert caught.value.code is MetadataCode.FAILED_PRECONDITION
     go_on.set()
-    await until(lambda: "g" not in controller.state.groups)
+    await spin_until(lambda: "g" not in controller.state.groups)
 
 
 async def test_removal_with_a_lost_answer_is_not_retried(controller, groups, mock_clock, monkeypatch):
@@ -140,7 +135,7 @@ async def test_removal_with_a_lost_answer_is_not_retried(controller, groups, moc
 
     monkeypatch.setattr(controller, "change", lost)
     mock_clock.jump(10)
-    await until(lambda: "g" not in controller.state.groups)
+    await spin_until(lambda: "g" not in controller.state.groups)
     await wait_idle(controller)
     mock_clock.jump(10)
     await wait_idle(controller)
@@ -159,14 +154,14 @@ async def test_failed_removal_of_a_member_is_retried(controller, groups, mock_cl
     with monkeypatch.context() as patch:
         patch.setattr(Journal, "save", failing)
         mock_clock.jump(10)
-        await until(lambda: len(tried) == 2)
+        await spin_until(lambda: len(tried) == 2)
         await wait_idle(controller)
         groups.assignments("g", "c1", controller.state.groups["g"].epoch)
         mock_clock.jump(9.5)
         await wait_idle(controller)
         assert len(tried) == 2, "it waits for another time-out"
     mock_clock.jump(0.5)
-    await until(lambda: "g" not in controller.state.groups)
+    await spin_until(lambda: "g" not in controller.state.groups)
     complaints = [entry for entry in caplog.records if "cannot be removed" in entry.message]
     assert len(complaints) == 1, "once for all of them"
 
@@ -180,7 +175,7 @@ async def test_suspended_coordinator_removes_no_member_at_once(controller, group
     await wait_idle(controller)
     assert "g" in controller.state.groups
     mock_clock.jump(0.1)
-    await until(lambda: "g" not in controller.state.groups)
+    await spin_until(lambda: "g" not in controller.state.groups)
 
 
 async def test_restored_member_gets_a_full_timeout(controller, mock_clock, nursery):
@@ -197,7 +192,7 @@ async def test_restored_member_gets_a_full_timeout(controller, mock_clock, nurse
         await wait_idle(controller)
         assert "g" in controller.state.groups
     mock_clock.jump(0.1)
-    await until(lambda: "g" not in controller.state.groups)
+    await spin_until(lambda: "g" not in controller.state.groups)
     mock_clock.jump(100)
     await wait_idle(controller)
     assert "other" in controller.state.groups, "another server coordinates it"
@@ -242,7 +237,7 @@ async def test_other_operations_run_between_joins(controller, groups):
     async with trio.open_nursery() as nursery:
         for number in range(200):
             nursery.start_soon(groups.join, "g", f"c{number}", ["a"])
-        await until(lambda: seen)
+        await spin_until(lambda: seen)
         await controller.propose(create("b", 2))
     (place,) = (place for place, operation in enumerate(seen) if isinstance(operation, CreateStream))
     assert place <= 3
