@@ -15,6 +15,7 @@ from trio.testing import wait_all_tasks_blocked
 from liftbridge.broker.peers import FollowLink, LeadLink, Peers, ServerIdentity, handshake
 from liftbridge.broker.peers.call_pipe import HandshakeMessages, dial
 from liftbridge.broker.peers.model import LEVEL, Purpose
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.raft import Append, Entry, EntryKind, Message, TimeoutNow
 from liftbridge.replication.messages import Accepted, Batch, Data, FetchPosition
@@ -71,6 +72,7 @@ class Node:
         limits: Limits | None = None,
         guard: Any = None,
         level: int = LEVEL,
+        timeouts: Timeouts | None = None,
     ) -> None:
         self.own = own
         self.map = Map(own.server_id if own else "")
@@ -87,6 +89,7 @@ class Node:
             deliver=self._deliver,
             answer=self._answer,
             level=level,
+            timeouts=timeouts,
             turn=turn,
         )
         self.server = RpcServer(

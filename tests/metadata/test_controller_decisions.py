@@ -432,6 +432,13 @@ def test_preferred_leader_leads_again_after_a_stable_time():
     assert cluster.partition.leader == "a"
 
 
+def test_preferred_leader_does_not_lead_again_without_rebalancing():
+    cluster = Controlled()
+    cluster.control = Control(cluster.state, cluster.now, rebalance_leaders=False)
+    cluster.apply(ChangeLeaders((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
+    assert cluster.run(30) == []
+
+
 def test_stalled_leader_does_not_lead_again_soon():
     """If it is still unreachable, each new attempt would interrupt the partition."""
     cluster = Controlled()

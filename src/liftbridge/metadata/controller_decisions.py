@@ -153,9 +153,13 @@ class Control:
         state: the metadata; read only.
         now: the time of a monotonic clock.
         session: the session timeout, in the unit of all times here.
+        rebalance_leaders: whether preferred leaders take over again without a request of an operator.
     """
 
-    def __init__(self, state: ClusterState, now: float, *, session: float = 3.0) -> None:
+    def __init__(
+        self, state: ClusterState, now: float, *, session: float = 3.0, rebalance_leaders: bool = True
+    ) -> None:
+        self._rebalance_leaders = rebalance_leaders
         self._state = state
         self._session = session
         self._since = now
@@ -510,7 +514,8 @@ class Control:
                 led[leader] += 1
                 yield LeaderChange(stream.stream_id, partition.id, partition.epoch, leader, mode)
         yield from self._given_up(electorate, led, now)
-        yield from self._moves(now)
+        if self._rebalance_leaders:
+            yield from self._moves(now)
 
     def _compared(
         self,

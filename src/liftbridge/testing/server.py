@@ -34,6 +34,7 @@ _CONFIG = {
     "listen": "127.0.0.1:0",
     "clustering.raft.bootstrap.seed": True,
     "cursors.stream.partitions": 1,  # for consumer groups
+    "streams.replication.factor.cap": 1,  # applications ask for the replicas that they need in production
     "streams.sync.policy": "never",  # no test outlives a loss of power
 }
 # Variables that are not for this server: settings of others, and what would measure it with the tests.

@@ -63,6 +63,6 @@ def test_documented_types_are_real() -> None:
     types = dict(re.findall(r"^\| `([a-z.]+)` \| ([a-z:]+) \|", DOCUMENT, re.MULTILINE))
     for key, kind in types.items():
         if kind in ("int", "duration"):
-            assert accepts(key, "1h") == (kind == "duration"), key
+            assert accepts(key, "30s") == (kind == "duration"), key
         if kind == "duration" or ".bytes" in key:
             assert accepts(key, "1GB") == (kind == "int"), key

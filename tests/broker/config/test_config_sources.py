@@ -108,6 +108,8 @@ OURS: dict[str, tuple[str, Callable[[Config], object], object]] = {
     "clustering.host": ("inner", lambda c: c.clustering.host, "inner"),
     "clustering.port": ("19292", lambda c: c.clustering.port, 19292),
     "clustering.rejoin": ("2027", lambda c: c.clustering.rejoin, "2027"),
+    "clustering.session.timeout": ("10s", lambda c: c.clustering.session_timeout, 10_000_000_000),
+    "clustering.leader.rebalance.enabled": ("false", lambda c: c.clustering.leader_rebalance_enabled, False),
     "clustering.stop.wait": ("90s", lambda c: c.clustering.stop_wait, 90_000_000_000),
     "external.addresses": (
         "[a=b:1, c=d:2]",
@@ -159,6 +161,7 @@ OURS: dict[str, tuple[str, Callable[[Config], object], object]] = {
     "streams.nats.acks": ("true", lambda c: c.streams.nats_acks, True),
     "streams.disk.min.free": ("4096", lambda c: c.streams.disk_min_free, 4096),
     "streams.segment.preallocate.bytes": ("4096", lambda c: c.streams.segment_preallocate_bytes, 4096),
+    "streams.replication.factor.cap": ("1", lambda c: c.streams.replication_factor_cap, 1),
     "streams.max.partitions": ("7", lambda c: c.streams.max_partitions, 7),
     "streams.read.cache.max.bytes": ("0", lambda c: c.streams.read_cache_max_bytes, 0),
     "streams.sync.policy": ("interval", lambda c: c.streams.sync_policy, "interval"),
@@ -406,6 +409,9 @@ def test_file_of_gufo_liftbridge_test_helper_loads(load_text: Load) -> None:
         ("logging.level: verbose", "logging.level.*verbose.*one of debug, info, warn, error"),
         ("activity.stream.publish.ack.policy: ALL", "none, leader, all"),
         ("listen: localhost", "listen.*host:port"),
+        ("clustering.session.timeout: 2999ms", "from 3s to 60s"),  # the lease would leave no margin
+        ("clustering.session.timeout: 10", "from 3s to 60s"),
+        ("clustering.session.timeout: 2m", "from 3s to 60s"),
         ("streams.sync.policy: sometimes", "one of always, interval, never"),
         ("streams.compression: gzip", "streams.compression.*gzip.*one of none, lz4, zstd"),
         ("clustering.server.id: a.b", "clustering.server.id"),

@@ -13,6 +13,7 @@ from liftbridge.broker.peers import LinkError, UnansweredError, link_limits
 from liftbridge.broker.peers.control import _QUESTION, _QUESTION_HEAD
 from liftbridge.broker.peers.model import Purpose
 from liftbridge.broker.peers.priority_queues import Priority
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.grpc_messages import message_frame
 from liftbridge.raft import SnapshotChunk, SnapshotMeta, encode_message
 from liftbridge.raft.messages import Members
@@ -337,10 +338,9 @@ async def test_unexpected_response_is_ignored():
 
 async def test_silent_server_loses_its_link(monkeypatch):
     """The connection stays open, but nothing arrives: it is half-open, or the process is suspended."""
-    monkeypatch.setattr(link_limits, "SILENCE_SECONDS", 0.3)
     monkeypatch.setattr(link_limits, "HEARTBEAT_SECONDS", 0.1)
     async with net() as made:
-        node = await made.add(Node(own(2)), dials=False)
+        node = await made.add(Node(own(2), timeouts=Timeouts(session=0.6)), dials=False)
         async with stranger(node, Purpose.CONTROL) as (messages, _):
             await greet(messages, Purpose.CONTROL, own(1), node)
             with pytest.raises(LinkError, match=r"nothing has come for 0\.3 seconds"):
@@ -349,10 +349,9 @@ async def test_silent_server_loses_its_link(monkeypatch):
 
 
 async def test_idle_link_stays_open(monkeypatch):
-    monkeypatch.setattr(link_limits, "SILENCE_SECONDS", 0.3)
     monkeypatch.setattr(link_limits, "HEARTBEAT_SECONDS", 0.1)
     async with net() as made:
-        one, other = await two(made)
+        one, other = await two(made, timeouts=Timeouts(session=0.6))
         links = one.peers._links.control(2), other.peers._links.control(1)
         await trio.sleep(1)
         assert links == (one.peers._links.control(2), other.peers._links.control(1))

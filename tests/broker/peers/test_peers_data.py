@@ -26,6 +26,7 @@ from peers_support import (
 from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.data import FollowLink
 from liftbridge.broker.peers.model import Purpose
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.grpc_messages import message_frame
 from liftbridge.replication.codec import FollowerCodec
 from liftbridge.replication.messages import NEVER, Accepted, Fence, Fenced
@@ -220,9 +221,8 @@ async def test_slow_follower_holds_at_most_its_window_and_one_batch(monkeypatch)
 
 
 async def test_link_stays_open_while_the_follower_is_busy(monkeypatch):
-    monkeypatch.setattr(link_limits, "SILENCE_SECONDS", 0.5)
     monkeypatch.setattr(link_limits, "HEARTBEAT_SECONDS", 0.1)
-    async with pair() as (follow, lead, _, _), trio.open_nursery() as nursery:
+    async with pair(timeouts=Timeouts(session=1)) as (follow, lead, _, _), trio.open_nursery() as nursery:
         await declare(follow, lead)
         lead.turns.offer(KEY)
         nursery.start_soon(_keep_sending, lead, 1_000_000, 50)

@@ -138,12 +138,15 @@ class ApiServicer(api_grpc.APIServicer):
         if lack := self._streams.lack_of_room(input_message.partitions):
             raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, lack)
         subject, *more_subjects = subjects_of_request(input_message)
+        replicas = input_message.replicationFactor
+        if cap := self._config.streams.replication_factor_cap:
+            replicas = min(replicas, cap)
         stream = await self._controller.create_stream(
             name=input_message.name,
             subject=subject,
             more_subjects=more_subjects,
             group=input_message.group,
-            replication_factor=input_message.replicationFactor,
+            replication_factor=replicas,
             partitions=input_message.partitions,
             settings=settings_of_request(input_message),
         )

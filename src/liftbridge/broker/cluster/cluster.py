@@ -32,14 +32,7 @@ from liftbridge.broker.cluster.registration import Registration
 from liftbridge.broker.cluster.rejoining import Rejoining
 from liftbridge.broker.cluster.revision_exchange import REVISION, RevisionExchange
 from liftbridge.broker.cluster.seeding import Seeding
-from liftbridge.broker.cluster.sessions import (
-    FORCE,
-    HEARTBEAT,
-    LEASE_SECONDS,
-    LocalPartitions,
-    Positions,
-    Sessions,
-)
+from liftbridge.broker.cluster.sessions import FORCE, HEARTBEAT, LocalPartitions, Positions, Sessions
 from liftbridge.broker.cluster.storage_failover import STORAGE, StorageFailover
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.part import Connections
@@ -56,15 +49,17 @@ from liftbridge.broker.metadata.initial_journal import (
     refill_known,
 )
 from liftbridge.broker.metadata.journal import Journal, JournalDamagedError, JournalIncompleteError
+from liftbridge.broker.metadata.raft_node import TICK_SECONDS
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.peers import Peers, ServerIdentity, UnansweredError
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.metadata.broker_operations import Ended, RegisterBroker
 from liftbridge.metadata.brokers import BrokerState
 from liftbridge.metadata.features import FEATURE_LEVEL
 from liftbridge.metadata.model import Guarantees, PartitionKey, Stream, StreamSettings
 from liftbridge.nats.connection import NatsPermissionError
 from liftbridge.nats.presence import Presence
-from liftbridge.quantities import MILLISECOND
+from liftbridge.quantities import MILLISECOND, SECOND
 from liftbridge.raft import Message, Options
 from liftbridge.replication.lease import Lease
 
@@ -134,7 +129,8 @@ class Cluster:
         )
         self._asked = 0.0  # when the last discovery request was sent to servers of earlier versions
         self.answers: dict[str, Answer] = {}
-        self.lease = Lease(LEASE_SECONDS)
+        self._timeouts = Timeouts(config.clustering.session_timeout / SECOND)
+        self.lease = Lease(self._timeouts.lease)
         self.peers = Peers(
             self._own,
             secret=secret,
@@ -144,6 +140,7 @@ class Cluster:
             answer=self._answer,
             turn=parts.turn,
             revisions=self._revisions,
+            timeouts=self._timeouts,
         )
         self._exchange = RevisionExchange(self._revisions, self.ask_broker, lambda: self.peers.linked)
 
@@ -277,7 +274,10 @@ class Cluster:
             bootstrap=False,
             clock=time.time_ns,
             snapshot_entries=clustering.raft_snapshot_threshold,
-            options=Options(retained_entries=max(1, clustering.raft_cache_size)),
+            options=Options(
+                election_ticks=round(self._timeouts.election / TICK_SECONDS),
+                retained_entries=max(1, clustering.raft_cache_size),
+            ),
             encryption_refusal=self._config.keyring_problem,
             dedup_window_ms=self._config.streams.dedup_window // MILLISECOND,
             send=self.peers.send,
@@ -331,7 +331,15 @@ class Cluster:
             lost=self._lost(roles.positions),
         )
         registration = self._registration = Registration(controller, record)
-        sessions = self._sessions = Sessions(controller, registration, self.peers, self.lease, roles)
+        sessions = self._sessions = Sessions(
+            controller,
+            registration,
+            self.peers,
+            self.lease,
+            roles,
+            timeouts=self._timeouts,
+            rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
+        )
         max_voters = self._config.clustering.raft_max_quorum_size
         failover = StorageFailover(
             controller,

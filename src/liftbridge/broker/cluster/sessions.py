@@ -42,6 +42,7 @@ from liftbridge.broker.cluster.registration import Registration
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import Links, NoAnswerError, answer, answer_not_controller
 from liftbridge.broker.metadata.raft_node import BusyError, NotLeadingError
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.metadata.broker_operations import RegisterBroker
 from liftbridge.metadata.comparison import Position
 from liftbridge.metadata.controller_decisions import FORCED, Control, HeartbeatResult
@@ -58,15 +59,8 @@ from liftbridge.replication.lease import Lease
 
 HEARTBEAT = "session.heartbeat"
 FORCE = "leaders.force"
-# These times leave room for a busy process or machine. The difference between session and lease is the
-# permitted clock drift within a session.
-HEARTBEAT_SECONDS = 0.5
-LEASE_SECONDS = 2.0
-SESSION_SECONDS = 3.0
 # How often a broker that has started looks whether its replicas are proven.
 PROOF_SECONDS = 0.05
-# After this time without an answer, a broker asks the current controller again.
-ANSWER_SECONDS = 1.0
 # The maximum number of stalled leaders in a heartbeat. The others follow when these are replaced.
 STALLED_PER_HEARTBEAT = 1024
 
@@ -114,8 +108,13 @@ class Sessions:
         links: Links,
         lease: Lease,
         roles: LocalPartitions,
+        *,
+        timeouts: Timeouts,
+        rebalance_leaders: bool,
     ) -> None:
-        """`lease` and `roles` belong to this broker."""
+        """`lease` and `roles` belong to this broker. `rebalance_leaders` is passed to `Control`."""
+        self._timeouts = timeouts
+        self._rebalance_leaders = rebalance_leaders
         self._lease = lease
         self.leaving = self.yielding = self.declines = False
         self._roles = roles
@@ -170,7 +169,7 @@ class Sessions:
             self._beat_now = trio.Event()
             if self.active or self.leaving or self._roles.proven():
                 await self._beat()
-                pause = HEARTBEAT_SECONDS
+                pause = self._timeouts.heartbeat_interval
             else:
                 pause = PROOF_SECONDS
             with trio.move_on_after(pause):
@@ -214,7 +213,7 @@ class Sessions:
         else:
             answering = self._links.ask(leader, HEARTBEAT, question)
         try:
-            with trio.move_on_after(ANSWER_SECONDS):
+            with trio.move_on_after(self._timeouts.heartbeat_response):
                 return internal_pb2.HeartbeatAnswer.FromString(await answering)
         except NoAnswerError:
             pass
@@ -247,7 +246,7 @@ class Sessions:
     async def _force(self, control: Control, partitions: Collection[PartitionKey]) -> None:
         control.force(partitions, trio.current_time())
         self._wake()
-        with trio.move_on_after(FORCED * SESSION_SECONDS):
+        with trio.move_on_after(FORCED * self._timeouts.session):
             while self._control is control and not control.forced(trio.current_time()).isdisjoint(partitions):
                 await self._changed.wait()
 
@@ -304,10 +303,11 @@ class Sessions:
                     return  # the server stops
 
     async def _lead(self, term: int, nursery: trio.Nursery) -> None:
+        state, session = self._controller.state, self._timeouts.session
         control = self._control = Control(
-            self._controller.state, trio.current_time(), session=SESSION_SECONDS
+            state, trio.current_time(), session=session, rebalance_leaders=self._rebalance_leaders
         )
-        stalled = self._stalled = StalledLeaders(self._controller.state, session=SESSION_SECONDS)
+        stalled = self._stalled = StalledLeaders(state, session=session)
         self._beat_now.set()
         try:
             while self._consensus.leads and self._consensus.core.term == term:

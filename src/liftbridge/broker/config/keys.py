@@ -26,6 +26,7 @@ from liftbridge.broker.config import sources, values
 from liftbridge.broker.config.secret_files import with_secrets
 from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ConfigError, Kind, ListenAddress, Setting
 from liftbridge.broker.config.written_values import SECRETS, separate_ports
+from liftbridge.broker.timeouts import MAX_SESSION_SECONDS, MIN_SESSION_SECONDS
 from liftbridge.credentials import is_loopback
 from liftbridge.log.encryption_keys import OLD_KEYS_SETTING, VARIABLE, Keyring, MasterKeyError
 from liftbridge.log.options import MAX_SEGMENT_BYTES, MIN_COMPACT_MEMORY_BYTES
@@ -71,6 +72,7 @@ class StreamsConfig:
         cast("Kind[int | None]", values.size(note="; 0 means no floor")), None
     )
     max_partitions: int = _option(values.integer(1), 100_000)
+    replication_factor_cap: int = _option(values.integer(0, INT32_MAX, "; 0 means no cap"), 0)
     read_cache_max_bytes: int = _option(values.size(), 64 << 20)
     segment_max_bytes: int = _default("segment_max_bytes", 268_435_456)
     segment_max_age: int = _default("segment_max_age", 168 * HOUR)
@@ -110,6 +112,10 @@ class ClusteringConfig:
     tls_ca: Path | None = _option(values.file_path(), None)
     rejoin: str | None = _option(values.text(), None)
     stop_wait: int = _option(values.duration(TIMEOUT), 0)
+    session_timeout: int = _option(
+        values.duration_between(MIN_SESSION_SECONDS, MAX_SESSION_SECONDS), MIN_SESSION_SECONDS * SECOND
+    )
+    leader_rebalance_enabled: bool = _option(values.boolean(), True)
     raft_snapshot_retain: int = _option(values.integer(), 2)
     raft_snapshot_threshold: int = _option(values.integer(), 8192)
     raft_cache_size: int = _option(values.integer(), 512)

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 from liftbridge.quantities import (
     INT64_MAX,
     NANOSECOND,
+    SECOND,
     SIZE_FORMS,
     parse_duration,
     parse_size,
@@ -173,6 +174,18 @@ def duration(shortest: int, minimum: int = 0) -> Kind[int]:
         return nanoseconds
 
     return Kind(accepts, parse)
+
+
+def duration_between(min_seconds: int, max_seconds: int) -> Kind[int]:
+    """Return the kind of durations within these limits, parsed to integer nanoseconds."""
+
+    def parse(raw: Raw) -> int:
+        nanoseconds = parse_duration(_single(raw), bare=NANOSECOND)
+        if not min_seconds * SECOND <= nanoseconds <= max_seconds * SECOND:
+            raise ValueError
+        return nanoseconds
+
+    return Kind(f"a duration from {min_seconds}s to {max_seconds}s", parse)
 
 
 # Strings

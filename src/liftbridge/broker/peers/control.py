@@ -110,9 +110,9 @@ class ControlLink(Link):
             raise waiting.error
         return waiting.payload
 
-    async def run(self, work: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def run(self, max_silence: float, work: Callable[[], Awaitable[None]] | None = None) -> None:
         assert work is None, "control links do all their work themselves"
-        await super().run(self._serve)
+        await super().run(max_silence, self._serve)
 
     async def _serve(self) -> None:
         async with trio.open_nursery() as self._answers:

@@ -47,9 +47,9 @@ class DataLink(Link, Generic[Received]):
         self._arrived = trio.Event()
         self._receiving = False  # `receive` waits, and was not woken
 
-    async def run(self, work: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def run(self, max_silence: float, work: Callable[[], Awaitable[None]] | None = None) -> None:
         self._pipe.set_on_messages(self._on_messages)
-        await super().run(work)
+        await super().run(max_silence, work)
 
     async def receive(self) -> list[Received]:
         """Return what has come since the last call. Raises LinkError when the link is lost."""

@@ -1,6 +1,6 @@
 """The common part of all links: tasks that read, write and detect silence.
 
-A link is lost when the other server closes it, violates the protocol, or is silent for `SILENCE_SECONDS`. A
+A link is lost when the other server closes it, violates the protocol, or is silent for too long. A
 server sends at least one message every `HEARTBEAT_SECONDS`, so a working link is never silent.
 
 Invariant: however a link is lost, `run` returns once, and `lost` has the reason. Only errors of the `work` on
@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from . import link_limits
 from .call_pipe import HandshakeMessages
 from .model import LinkError, ServerIdentity
 
@@ -56,14 +55,14 @@ class Link:
             self.lost = reason
         self._scope.cancel()
 
-    async def run(self, work: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Run the link until it is lost or `work` returns."""
+    async def run(self, max_silence: float, work: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Run the link until it is lost or `work` returns. `max_silence` is in seconds."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
                     for part in (self._read, self._write):
                         nursery.start_soon(self._guarded, part)
-                    nursery.start_soon(self._watch)
+                    nursery.start_soon(self._watch, max_silence)
                     if work is not None:
                         await self._guarded(work)
                         self.lose("this server has ended it")
@@ -83,13 +82,13 @@ class Link:
                 raise others from None
             self.lose(_first(lost))
 
-    async def _watch(self) -> None:
+    async def _watch(self, max_silence: float) -> None:
         excused = 0.0
         while True:
-            due = max(self._pipe.last_received, excused) + link_limits.SILENCE_SECONDS
+            due = max(self._pipe.last_received, excused) + max_silence
             now = trio.current_time()
             if now >= due:
-                self.lose(f"nothing has come for {link_limits.SILENCE_SECONDS:g} seconds")
+                self.lose(f"nothing has come for {max_silence:g} seconds")
                 return
             await trio.sleep_until(due)
             now = trio.current_time()

@@ -32,8 +32,6 @@ HEARTBEAT_SECONDS = 0.4
 CLOCK_SECONDS = 0.3
 """The shortest interval between two clock values of a leader. It is less than HEARTBEAT_SECONDS, so each
 heartbeat has one."""
-SILENCE_SECONDS = 1.5
-"""A link is lost after this time without a message from the other side."""
 PAUSE_SECONDS = 0.05
 """The pause after a link was lost. It doubles with each failed attempt, up to MAX_PAUSE_SECONDS."""
 MAX_PAUSE_SECONDS = 1.0

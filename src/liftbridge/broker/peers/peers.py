@@ -25,6 +25,7 @@ import trio
 
 from liftbridge.broker.datadir.revision import Revisions
 from liftbridge.broker.metadata.forwarding import UnreachableError
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.raft import Message
 from liftbridge.rpc import RawCall, RawService, StatusCode, rpc_error
 from liftbridge.sockets import Turn
@@ -72,6 +73,7 @@ class Peers:
         level: the protocol level. Tests use a lower one for mixed versions.
         turn: the turns of the readers, if others share them; also an attribute.
         revisions: those of the data directories. None to say nothing of them.
+        timeouts: decide when a silent link is closed. None for the defaults.
 
     Attributes:
         dropped: the number of Raft messages that were dropped because there was no link or its queue was
@@ -92,6 +94,7 @@ class Peers:
         level: int = LEVEL,
         turn: Turn | None = None,
         revisions: Revisions | None = None,
+        timeouts: Timeouts | None = None,
     ) -> None:
         assert link_limits.MIN_WINDOW <= window <= link_limits.MAX_WINDOW, window
         self.dropped = 0
@@ -105,6 +108,7 @@ class Peers:
         self._level = level
         self.turn = turn or Turn()
         self._revisions = revisions
+        self._timeouts = timeouts or Timeouts()
         self._accept: Callable[[LeadLink], Awaitable[None]] | None = None
         self._links = Registry()
         self._reach = ReachabilityCheck(whereabouts, self._links, self._try_to_reach)
@@ -481,7 +485,7 @@ class Peers:
         kind = "control" if isinstance(link, ControlLink) else "data"
         logger.info("%s link with server %s", kind, link.other.server_id)
         try:
-            await link.run(work)
+            await link.run(self._timeouts.link_silence, work)
         finally:
             self._links.remove(link, answered=answered)
             logger.info("%s link with server %s is over: %s", kind, link.other.server_id, link.lost)

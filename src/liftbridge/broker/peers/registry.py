@@ -3,7 +3,7 @@
 Invariants:
 - All links with one server id belong to the same process, and so do all links with one Raft node. A process
   with the id of another linked process is a duplicate and is refused. After a restart, the links of the old
-  process end within `SILENCE_SECONDS`, and then the new one is accepted.
+  process end within `Timeouts.link_silence`, and then the new one is accepted.
 - The number of links is limited, in total and for each server.
 
 Tests: tests/broker/peers/test_peers_handshake.py.

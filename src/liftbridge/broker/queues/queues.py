@@ -17,7 +17,6 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cluster.sessions import LEASE_SECONDS
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.queues.dead_letters import SUFFIX, DeadLetters
@@ -26,6 +25,7 @@ from liftbridge.broker.queues.leaders import Leaders, deposed
 from liftbridge.broker.queues.loading import Loads
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.queues.store import QueueStore
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.exposition import Families
 from liftbridge.metadata.brokers import BrokerState
 from liftbridge.metadata.errors import MetadataError, invalid
@@ -106,7 +106,7 @@ class Queues:
         if answer.outcome == Answer.FENCED or leading.ended or partition.state is not State.LEADING:
             raise deposed(partition)
         if HEAD in answer.parts:
-            overlap = 0 if leading.followers is None else int(LEASE_SECONDS * SECOND)
+            overlap = 0 if leading.followers is None else int(Timeouts.lease * SECOND)
             state = await trio.to_thread.run_sync(decode, answer.parts, now(), overlap)
         elif create:
             state = await _new_state(partition, new_only=new_only and not answer.added)

@@ -1,0 +1,51 @@
+"""The timeouts with which servers detect each other's failures, derived from `clustering.session.timeout`.
+
+Servers do not agree on the setting: it differs while an operator changes it, and released servers do not have
+it. So it changes only how long a server waits for others, and never what others can expect from this server.
+
+Invariants:
+- Heartbeats have the same intervals on every server, so they are frequent enough for every receiver.
+- The lease is the same on every server, and shorter than every permitted session timeout. Whichever server is
+  the controller, it fences a leader only after the lease of that leader has expired.
+
+Tests: tests/clustering/test_session_timeout.py.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+MIN_SESSION_SECONDS = 3
+MAX_SESSION_SECONDS = 60
+
+
+@dataclass(frozen=True)
+class Timeouts:
+    """The timeouts of one server, in seconds.
+
+    Attributes:
+        session: the controller fences a broker that has sent no heartbeat for this time.
+        heartbeat_interval: between two heartbeats to the controller.
+        lease: how long a leader may act after sending a heartbeat that the controller has confirmed. The
+            difference to the shortest session is the tolerance for clock drift.
+    """
+
+    session: float = MIN_SESSION_SECONDS
+    heartbeat_interval: ClassVar[float] = 0.5
+    lease: ClassVar[float] = 2.0
+
+    @property
+    def heartbeat_response(self) -> float:
+        """After this time without a response, a broker sends its heartbeat to the current controller."""
+        return self.session / 3
+
+    @property
+    def link_silence(self) -> float:
+        """A link to another server is closed after this time without a message."""
+        return self.session / 2
+
+    @property
+    def election(self) -> float:
+        """A server starts an election after once to twice this time without a message from the controller."""
+        return self.session / 6
