@@ -1,23 +1,33 @@
-"""The released version of the server, built from the history of this repository.
+"""The released versions of the server, built from the history of this repository.
 
-Its Python modules and C cores are put into `build/released`, once. A server runs it with `environment()`, on
-the interpreter and the packages of the tests.
+Each is built once per interpreter, into the user's cache directory, which all checkouts share. A server runs
+one with `environment()`, on the interpreter and the packages of the tests. `python tests/released.py` builds
+them all in advance.
 """
 
 from __future__ import annotations
 
+import compileall
 import fcntl
 import io
 import os
+import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[1]
-COMMIT = "b2ea1f6"
+RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8"}
+COMMIT = RELEASES["0.1.0"]
+
+
+def _build_directory(commit: str) -> Path:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return cache / "liftbridge" / "released" / f"{commit}-{sysconfig.get_config_var('SOABI')}"
 
 
 def environment(commit: str = COMMIT) -> dict[str, str]:
@@ -28,19 +38,21 @@ def environment(commit: str = COMMIT) -> dict[str, str]:
     known = ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"]
     if not (ROOT / ".git").exists() or subprocess.run(known, capture_output=True, check=False).returncode:
         pytest.skip(f"the history of the repository, with commit {commit}, is not here")
-    target = ROOT / "build" / "released" / commit
+    target = _build_directory(commit)
+    found = {"PYTHONPATH": str(target / "src")}
     target.mkdir(parents=True, exist_ok=True)
     with (target / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # other processes of the same run may want it too
         if not (target / "built").exists():
             _build(commit, target)
+            _check_imports(target, found)
             (target / "built").touch()
-    found = {"PYTHONPATH": str(target / "src")}
-    _check_imports(target, found)
     return found
 
 
 def _build(commit: str, target: Path) -> None:
+    for leftover in ("src", "build"):  # of an interrupted build
+        shutil.rmtree(target / leftover, ignore_errors=True)
     files = ("src", "setup.py", "pyproject.toml", "README.md")
     packed = subprocess.run(
         ["git", "-C", str(ROOT), "archive", commit, *files], capture_output=True, check=True
@@ -55,6 +67,8 @@ def _build(commit: str, target: Path) -> None:
             check=True,
             capture_output=True,
         )
+    shutil.rmtree(target / "build")
+    compileall.compile_dir(target / "src", quiet=1)
 
 
 def _check_imports(target: Path, environment: dict[str, str]) -> None:
@@ -65,3 +79,8 @@ def _check_imports(target: Path, environment: dict[str, str]) -> None:
         command, env={**os.environ, **environment}, capture_output=True, check=True, text=True
     )
     assert Path(done.stdout.strip()).is_relative_to(target), f"{done.stdout.strip()} was imported"
+
+
+if __name__ == "__main__":
+    for released in RELEASES.values():
+        environment(released)
