@@ -91,14 +91,12 @@ def test_jobs_keep_their_state_when_leaders_are_frozen_and_killed(tmp_path):
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_queues_are_refused_until_all_servers_have_them(tmp_path):
     servers = Servers(tmp_path, 2, CONFIG)
-    old = servers[1]
+    old = servers[0]
     old.environment = released.environment("820495f")
     with servers:
-        api = servers[0].api()
+        api = servers[1].api()
         create(api, "s", replicationFactor=2)
-        with refused(
-            grpc.StatusCode.FAILED_PRECONDITION, "broker 's1' runs a version of liftbridge that has no"
-        ):
+        with refused(grpc.StatusCode.FAILED_PRECONDITION, "broker 's0' runs a version of liftbridge that"):
             Worker(api, "s")
         publish_many(api, "s", [b"x"], ackPolicy=api_pb2.ALL)
         assert old.stop() == 0

@@ -15,7 +15,7 @@ from liftbridge.metadata.broker_operations import (
     UnregisterBroker,
 )
 from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import FEATURE_LEVEL, is_known
+from liftbridge.metadata.features import FEATURE_LEVEL
 from liftbridge.metadata.model import StreamSettings
 from liftbridge.metadata.operations import DeleteStream, JoinGroup
 from liftbridge.metadata.placement import Placement
@@ -128,5 +128,5 @@ def test_deletion_index_is_kept_when_every_broker_supports_it():
     noted = DeleteStream("s", uuid.UUID(int=1), noted=True)
     for levels, known in [({"a": 2, "b": 1}, False), ({"a": 2, "b": 2}, True)]:
         state = cluster(**levels)
-        assert is_known(noted, state.feature_level, state.brokers.values()) is known
+        assert state.permits(noted) is known
     refuses(cluster(a=2, b=1), noted, "broker 'b' runs a version")

@@ -156,21 +156,22 @@ def received(server: Server, labels: str = "{partition=0,stream=orders}") -> tup
 def test_paused_partitions_count_as_in_the_status_during_an_upgrade(tmp_path):
     """Released servers do not fill replicas of paused partitions, so a missing one is no problem yet."""
     servers = Servers(tmp_path, 3)
-    servers[0].config["http.listen"] = "127.0.0.1:0"
-    servers[1].environment = released.environment()
+    old, new, _ = servers.all
+    new.config["http.listen"] = "127.0.0.1:0"
+    old.environment = released.environment()
     missing = "liftbridge_cluster_partitions{trouble=under_replicated}"
     with servers:
-        api = servers[0].api()
+        api = new.api()
         create(api, "orders", replicationFactor=3)
         api.PauseStream(api_pb2.PauseStreamRequest(name="orders"), timeout=TIMEOUT)
         servers[2].kill()
         until(lambda: len(described(api, "orders").isr) == 2)
-        assert Operator(servers[0]).Status().under_replicated == metrics(servers[0])[missing] == 0
-        servers[1].stop()
-        servers[1].environment = {}
-        servers[1].start()
-        until(lambda: Operator(servers[0]).Status().under_replicated == 1)
-        assert metrics(servers[0])[missing] == 1
+        assert Operator(new).Status().under_replicated == metrics(new)[missing] == 0
+        old.stop()
+        old.environment = {}
+        old.start()
+        until(lambda: Operator(new).Status().under_replicated == 1)
+        assert metrics(new)[missing] == 1
 
 
 def test_counters_do_not_fall(server):

@@ -22,11 +22,11 @@ from liftbridge.proto import api_pb2
 
 ACTIVITY = "__activity"
 ENABLED = {"activity.stream.enabled": True}
-# Events have the index of their operation in the log of the metadata. It begins with an entry that says who
-# the members of the cluster are, and each start of a server adds some: that it leads, that it has registered,
-# and that it takes part.
+# Events have the index of their operation in the log of the metadata. It begins with the members and the
+# feature level of the cluster, and each start of a server adds some entries: that it leads, that it has
+# registered, and that it takes part.
 START = 3
-FIRST = 1 + START + 1
+FIRST = 2 + START + 1
 
 
 @pytest.fixture

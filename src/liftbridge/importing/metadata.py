@@ -38,7 +38,13 @@ from liftbridge.metadata.broker_operations import Ended, RegisterBroker
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.features import FEATURE_LEVEL
 from liftbridge.metadata.model import Guarantees, StreamSettings
-from liftbridge.metadata.operations import CreateStream, Operation, PauseStream, SetStreamReadonly
+from liftbridge.metadata.operations import (
+    CreateStream,
+    FinishUpgrade,
+    Operation,
+    PauseStream,
+    SetStreamReadonly,
+)
 from liftbridge.metadata.placement import Placement
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
@@ -84,6 +90,7 @@ def _operations(
         yield RegisterBroker(
             other, incarnation, feature_level=FEATURE_LEVEL, ended=Ended.LOST, node_id=node_id
         )
+    yield FinishUpgrade(FEATURE_LEVEL)
     now = time.time_ns()
     for stream in streams.by_name.values():
         settings = _INTERNAL.get(stream.name) or _settings(stream.settings)

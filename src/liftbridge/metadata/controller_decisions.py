@@ -50,7 +50,7 @@ from liftbridge.metadata.broker_operations import (
 from liftbridge.metadata.brokers import Broker, BrokerState
 from liftbridge.metadata.comparison import Position, most_complete_leader, suffices
 from liftbridge.metadata.elections import Electorate, most_complete, recoverable
-from liftbridge.metadata.features import COMPARISON_LEVEL, is_known, replicates_paused
+from liftbridge.metadata.features import COMPARISON_LEVEL, replicates_paused
 from liftbridge.metadata.groups import choose_coordinator
 from liftbridge.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.metadata.operations import ChangeGroupCoordinator, Operation
@@ -362,7 +362,7 @@ class Control:
             for _, partition in self._partitions()
         )
         operation = AdmitBroker(record.id, record.epoch)
-        if shares and is_known(operation, self._state.feature_level, self._state.brokers.values()):
+        if shares and self._state.permits(operation):
             return operation
         return UnfenceBroker(record.id, record.epoch)
 

@@ -1,16 +1,17 @@
-"""Feature levels, which allow rolling upgrades.
+"""Feature levels, which allow rolling upgrades and rollbacks.
 
 A broker cannot skip an operation that it does not know, because its state would then differ from all others.
-So nobody proposes an operation that a registered broker does not know. Each broker registers with its feature
-level. A new operation may be proposed when all brokers have its level. From the first such operation on, the
-cluster requires that level, and refuses brokers without it.
+So each operation has a level, each broker registers with the highest level that it supports, and the cluster
+has a level in effect: the highest one of the operations that it has applied.
 
-So as long as one old broker is registered, new operations are refused, and the error names that broker. After
-the last one has restarted, they work. docs/replication.md describes what a new operation needs.
+`FinishUpgrade` raises the level in effect. Until then the cluster uses only what the previous release knows
+(`ClusterState.usable_level`), so that every server can go back to it. docs/replication.md describes what a
+new operation needs.
 
 Invariants:
 - The level of an operation never changes, and neither does the meaning of a level.
-- Both rules are checked when an operation is applied, so nobody can bypass them.
+- An operation is refused if a registered broker does not support it, and so is a broker that does not support
+  the level in effect. Both rules are checked when an operation is applied, so nobody can bypass them.
 """
 
 from __future__ import annotations
@@ -27,13 +28,22 @@ from liftbridge.metadata.broker_operations import (
 from liftbridge.metadata.brokers import Broker, BrokerState
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.mirror_operations import MirrorOperation
-from liftbridge.metadata.operations import AddPartitions, CreateStream, DeleteStream, JoinGroup, Operation
+from liftbridge.metadata.operations import (
+    AddPartitions,
+    CreateStream,
+    DeleteStream,
+    FinishUpgrade,
+    JoinGroup,
+    Operation,
+)
 from liftbridge.metadata.replica_operations import Balance, ChangeLeaders, Mode, ReassignPartitions
 from liftbridge.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
 from liftbridge.stream_settings import FIELDS
 
 # The feature level of this version.
 FEATURE_LEVEL = 5
+# Releases below this level have no `FinishUpgrade`. They use a feature as soon as all brokers support it.
+EXPLICIT_UPGRADE_LEVEL = 5
 # From this level on, a replica that was absent leads only after a comparison of the logs.
 COMPARISON_LEVEL = 2
 # From this level on, the replicas of paused partitions stay in sync like others.
@@ -61,6 +71,8 @@ _LEVELS: dict[type[object], int] = {
 
 def level_of(operation: Operation) -> int:
     """Return the feature level that a broker needs to apply an operation."""
+    if isinstance(operation, FinishUpgrade):
+        return operation.level
     if isinstance(operation, MirrorOperation) or (isinstance(operation, CreateStream) and operation.mirror):
         return MIRRORS_LEVEL
     if isinstance(operation, RegisterBroker) and operation.returns:
@@ -108,32 +120,29 @@ def check_level(operation: Operation, level: int, brokers: Iterable[Broker]) -> 
         if not operation.returns:
             return
     needed = level_of(operation)
-    if needed <= level:
-        return
+    if needed > level:
+        check_support(needed, (broker for broker in brokers if not _is_removed(operation, broker)))
+
+
+def check_support(level: int, brokers: Iterable[Broker], feature: str = "this") -> None:
+    """Raise FAILED_PRECONDITION if a broker does not support the level that a feature needs."""
     for broker in brokers:
-        if broker.feature_level >= needed or broker.state is BrokerState.REMOVED:
-            continue
-        if _is_removed(operation, broker):
-            continue
-        raise _failed(
-            f"broker {broker.id!r} runs a version of liftbridge that does not know this yet (feature level "
-            f"{broker.feature_level}, needed is {needed}); start a newer one there first"
-        )
+        if broker.feature_level < level and broker.state is not BrokerState.REMOVED:
+            raise _failed(
+                f"broker {broker.id!r} runs a version of liftbridge that does not know {feature} yet "
+                f"(feature level {broker.feature_level}, needed is {level}); start a newer one there first"
+            )
+
+
+def supported_level(brokers: Iterable[Broker]) -> int:
+    """Return the highest level that all brokers support."""
+    levels = (broker.feature_level for broker in brokers if broker.state is not BrokerState.REMOVED)
+    return min(levels, default=FEATURE_LEVEL)
 
 
 def replicates_paused(brokers: Iterable[Broker]) -> bool:
     """Whether the replicas of paused partitions stay in sync: all active brokers have to support that."""
     return all(broker.feature_level >= PAUSED_REPLICATION_LEVEL for broker in brokers if broker.alive)
-
-
-def is_known(operation: Operation, level: int, brokers: Iterable[Broker]) -> bool:
-    """Whether every broker supports an operation. Callers that can use an older operation ask first.
-    Arguments are those of `check_level`."""
-    try:
-        check_level(operation, level, brokers)
-    except MetadataError:
-        return False
-    return True
 
 
 def _is_removed(operation: Operation, broker: Broker) -> bool:

@@ -51,6 +51,7 @@ __all__ = [
     "ClusterOperation",
     "CreateStream",
     "DeleteStream",
+    "FinishUpgrade",
     "GroupOperation",
     "JoinGroup",
     "LeaveGroup",
@@ -310,6 +311,17 @@ class ChangeGroupCoordinator:
         return envelope(internal_pb2.CHANGE_GROUP_COORDINATOR, body)
 
 
+@dataclass(frozen=True, slots=True)
+class FinishUpgrade:
+    """Put a feature level into effect. FAILED_PRECONDITION if a registered broker does not support it."""
+
+    level: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        return envelope(internal_pb2.FINISH_UPGRADE, internal_pb2.FinishUpgrade(level=self.level))
+
+
 GroupOperation: TypeAlias = JoinGroup | LeaveGroup | ChangeGroupCoordinator
 PartitionOperation: TypeAlias = PauseStream | ResumeStream | SetStreamReadonly
 ClusterOperation: TypeAlias = ReplicaOperation | BrokerOperation
@@ -323,6 +335,7 @@ Operation: TypeAlias = (
     | GroupOperation
     | ClusterOperation
     | Balance
+    | FinishUpgrade
 )
 
 
@@ -445,6 +458,10 @@ def _decode_change_group_coordinator(body: bytes) -> ChangeGroupCoordinator:
     return ChangeGroupCoordinator(message.group_id, message.coordinator, message.epoch)
 
 
+def _decode_finish_upgrade(body: bytes) -> FinishUpgrade:
+    return FinishUpgrade(internal_pb2.FinishUpgrade.FromString(body).level)
+
+
 _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     internal_pb2.CREATE_STREAM: _decode_create_stream,
     internal_pb2.ADD_PARTITIONS: _decode_add_partitions,
@@ -455,6 +472,7 @@ _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     internal_pb2.JOIN_GROUP: _decode_join_group,
     internal_pb2.LEAVE_GROUP: _decode_leave_group,
     internal_pb2.CHANGE_GROUP_COORDINATOR: _decode_change_group_coordinator,
+    internal_pb2.FINISH_UPGRADE: _decode_finish_upgrade,
     **stream_operations.DECODERS,
     **mirror_operations.DECODERS,
     **replica_operations.DECODERS,

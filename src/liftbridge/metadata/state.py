@@ -33,7 +33,14 @@ from liftbridge.metadata import mirrors
 from liftbridge.metadata.broker_operations import BrokerOperation, MarkBroker
 from liftbridge.metadata.brokers import Broker, Brokers
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.features import COMPARISON_LEVEL, FEATURE_LEVEL, check_level, level_of
+from liftbridge.metadata.features import (
+    COMPARISON_LEVEL,
+    EXPLICIT_UPGRADE_LEVEL,
+    FEATURE_LEVEL,
+    check_level,
+    level_of,
+    supported_level,
+)
 from liftbridge.metadata.groups import Group, Groups
 from liftbridge.metadata.mirror_operations import MirrorOperation
 from liftbridge.metadata.model import (
@@ -55,6 +62,7 @@ from liftbridge.metadata.operations import (
     ClusterOperation,
     CreateStream,
     DeleteStream,
+    FinishUpgrade,
     GroupOperation,
     Operation,
     OperationError,
@@ -104,6 +112,7 @@ class ClusterState:
         self._groups = Groups()
         self._brokers = Brokers()
         self._feature_level = 0
+        self._inherited_level = 0  # of the last release without explicit upgrades, or of the first broker
         self._balancing = False
 
     @property
@@ -143,8 +152,27 @@ class ClusterState:
 
     @property
     def feature_level(self) -> int:
-        """The feature level that a broker needs to apply the operations so far (`features.py`)."""
+        """The feature level in effect: a broker needs it to apply the operations so far (`features.py`)."""
         return self._feature_level
+
+    @property
+    def usable_level(self) -> int:
+        """The highest feature level that can be used without preventing a rollback to the previous release.
+
+        It can be above `feature_level` after an upgrade from a release that raised the level only on demand.
+        """
+        supported = supported_level(self.brokers.values())
+        inherited = supported if supported < EXPLICIT_UPGRADE_LEVEL else self._inherited_level
+        return max(self._feature_level, inherited)
+
+    def in_effect(self, level: int) -> bool:
+        """Whether the formats and operations of a feature level may be used. This never becomes false."""
+        return self._feature_level >= level
+
+    def permits(self, operation: Operation) -> bool:
+        """Whether an operation can be committed without finishing an upgrade. Whatever proposes an operation
+        that no user has asked for checks this first, and otherwise falls back to an older one."""
+        return level_of(operation) <= self.usable_level
 
     @property
     def deleted_ids(self) -> Collection[uuid.UUID]:
@@ -212,7 +240,7 @@ class ClusterState:
             self._brokers.check(operation, self._hosts(operation.broker))
             if isinstance(operation, MarkBroker):
                 check_removal(operation, self._streams.values(), self._brokers)
-        elif not isinstance(operation, ReplicaOperation | Balance):
+        elif not isinstance(operation, ReplicaOperation | Balance | FinishUpgrade):
             self._check_partitions(operation)
 
     def apply(self, index: int, operation: Operation) -> Outcome:
@@ -255,6 +283,8 @@ class ClusterState:
         elif isinstance(operation, Balance):
             self._balancing = not operation.end
             outcome = Changed(())
+        elif isinstance(operation, FinishUpgrade):
+            outcome = Changed(())
         else:
             outcome = changed(index, self._streams[operation.name], operation)
             self._replace(outcome)
@@ -267,12 +297,20 @@ class ClusterState:
         changes = Changes(index, self._by_id, self._brokers, self._led, compares=compares)
         if isinstance(operation, BrokerOperation):
             before = self.brokers.get(operation.broker)
-            outcome = changes.of_broker(operation, before, self._brokers.apply(index, operation))
+            outcome = changes.of_broker(operation, before, self._apply_to_brokers(index, operation))
         else:
             outcome = changes.of_replicas(operation)
         for stream in changes.streams():
             self._replace(stream)
         return outcome
+
+    def _apply_to_brokers(self, index: int, operation: BrokerOperation) -> Broker:
+        is_first, before = not self.brokers, supported_level(self.brokers.values())
+        record = self._brokers.apply(index, operation)
+        after = supported_level(self.brokers.values())
+        if after >= EXPLICIT_UPGRADE_LEVEL and (is_first or before < EXPLICIT_UPGRADE_LEVEL):
+            self._inherited_level = after if is_first else before
+        return record
 
     def snapshot(self) -> bytes:
         """Encode the whole state. Equal states have equal encodings."""
@@ -284,6 +322,7 @@ class ClusterState:
             groups=self._groups.encode(),
             brokers=self._brokers.encode(),
             feature_level=self._feature_level,
+            inherited_level=self._inherited_level,
             balancing=self._balancing,
             deletions=[
                 internal_pb2.NotedDeletion(name=name, index=index) for name, index in self._deletions.items()
@@ -321,6 +360,7 @@ class ClusterState:
         # A snapshot does not have the order of changes, so all streams count as changed.
         restored._changed = dict.fromkeys([*restored._deleted, *restored._by_id], message.applied_index)
         restored._feature_level = message.feature_level
+        restored._inherited_level = message.inherited_level
         restored._balancing = message.balancing
         # Assign everything at once, so that no state is half restored.
         self.__dict__.update(restored.__dict__)

@@ -37,6 +37,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MARK_BROKER: _ClassVar[OperationKind]
     BALANCE: _ClassVar[OperationKind]
     ADMIT_BROKER: _ClassVar[OperationKind]
+    FINISH_UPGRADE: _ClassVar[OperationKind]
 OPERATION_UNSPECIFIED: OperationKind
 CREATE_STREAM: OperationKind
 DELETE_STREAM: OperationKind
@@ -65,6 +66,7 @@ UNREGISTER_BROKER: OperationKind
 MARK_BROKER: OperationKind
 BALANCE: OperationKind
 ADMIT_BROKER: OperationKind
+FINISH_UPGRADE: OperationKind
 
 class ServerState(_message.Message):
     __slots__ = ("server_id", "cluster_id", "crc")
@@ -512,6 +514,12 @@ class Balance(_message.Message):
     end: bool
     def __init__(self, end: bool = ...) -> None: ...
 
+class FinishUpgrade(_message.Message):
+    __slots__ = ("level",)
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    level: int
+    def __init__(self, level: _Optional[int] = ...) -> None: ...
+
 class BrokerRecord(_message.Message):
     __slots__ = ("broker", "incarnation", "broker_epoch", "addresses", "rack", "feature_level", "ended", "state", "node_id", "drained", "removing")
     BROKER_FIELD_NUMBER: _ClassVar[int]
@@ -732,7 +740,7 @@ class NotedDeletion(_message.Message):
     def __init__(self, name: _Optional[str] = ..., index: _Optional[int] = ...) -> None: ...
 
 class ClusterSnapshot(_message.Message):
-    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions")
+    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions", "inherited_level")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
@@ -742,6 +750,7 @@ class ClusterSnapshot(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     BALANCING_FIELD_NUMBER: _ClassVar[int]
     DELETIONS_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_LEVEL_FIELD_NUMBER: _ClassVar[int]
     version: int
     applied_index: int
     streams: _containers.RepeatedCompositeFieldContainer[StreamState]
@@ -751,7 +760,8 @@ class ClusterSnapshot(_message.Message):
     feature_level: int
     balancing: bool
     deletions: _containers.RepeatedCompositeFieldContainer[NotedDeletion]
-    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ...) -> None: ...
+    inherited_level: int
+    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., inherited_level: _Optional[int] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("stream", "partition", "cursor_id", "offset", "stream_id", "after_deletion")

@@ -211,7 +211,7 @@ def test_only_the_creator_is_a_member(data, tmp_path):
     create_initial_journal(data, CreateCluster())
     journal, recovered = Journal.open(data.path / "metadata")
     assert journal.cluster_id == data.cluster_id
-    assert len(recovered.entries) == 1
+    assert [entry.kind.name for entry in recovered.entries] == ["MEMBERS", "COMMAND"]
     journal.close()
 
     joining = DataDirectory.open(tmp_path / "joining", "c")

@@ -24,8 +24,8 @@ from liftbridge.raft import Entry, EntryKind
 
 NOW = 1_700_000_000_000_000_000
 NO_KEY = "LIFTBRIDGE_ENCRYPTION_KEY is not set"
-# A cluster begins with its member, and a server with an entry that shows that it leads.
-FIRST = 3
+# A cluster begins with its member and its feature level, and a server with an entry that shows that it leads.
+FIRST = 4
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ import secrets
 import time
 import uuid
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -58,9 +58,15 @@ from liftbridge.metadata import operations
 from liftbridge.metadata.broker_operations import RegisterBroker
 from liftbridge.metadata.brokers import BrokerState
 from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import check_level, is_known
+from liftbridge.metadata.features import FEATURE_LEVEL, check_level, check_support, level_of, supported_level
 from liftbridge.metadata.model import NO_MORE, Guarantees, Mirror, Stream, StreamSettings
-from liftbridge.metadata.operations import CreateStream, DeleteStream, Operation, OperationError
+from liftbridge.metadata.operations import (
+    CreateStream,
+    DeleteStream,
+    FinishUpgrade,
+    Operation,
+    OperationError,
+)
 from liftbridge.metadata.placement import Placement, place
 from liftbridge.metadata.state import ClusterState, Outcome, SnapshotError
 from liftbridge.metadata.validation import (
@@ -107,6 +113,8 @@ class Controller:
         broker: the id of this server.
         consensus: the Raft node of this server.
         guarantees_of: returns the guarantees of a stream with the given settings.
+        prepare_upgrade: called with a level and the feature that needs it, before the level takes effect.
+            It raises MetadataError to prevent that.
     """
 
     def __init__(
@@ -136,6 +144,7 @@ class Controller:
         self._encryption_refusal = encryption_refusal
         self._dedup_window_ms = dedup_window_ms
         self._turn = trio.Lock()
+        self.prepare_upgrade: Callable[[int, str], Awaitable[None]] | None = None
 
     @classmethod
     async def start(
@@ -237,7 +246,8 @@ class Controller:
 
         `decide` sees all operations that were committed before this call. It is not called again after it has
         returned an operation. Errors that it raises are passed on. Otherwise this returns and raises as
-        `propose` does.
+        `propose` does. An operation that `ClusterState.permits` does not allow finishes the upgrade first, as
+        `require_level` does.
 
         Arguments:
             decide: None commits nothing, and only makes `state` current.
@@ -265,8 +275,13 @@ class Controller:
                         since = self.state.applied_index
                     if operation is None:
                         return None
-                    if leads:
+                    needs_upgrade = self._needs_upgrade(operation)
+                    if leads and not needs_upgrade:
                         return (await self._commit(operation)).take()
+                if needs_upgrade:
+                    await self.require_level(level_of(operation), "this")
+                    deadline = max(deadline, trio.current_time() + DECISION_SECONDS)
+                    continue
                 # The controller commits the operation. Wait until it is applied here too.
                 with trio.CancelScope(deadline=deadline):
                     index = await self._client.ask(PROPOSE, operation.encode())
@@ -297,6 +312,30 @@ class Controller:
             if trio.current_time() >= deadline:
                 raise _no_leader()
         raise MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+
+    def _needs_upgrade(self, operation: Operation) -> bool:
+        """Whether all brokers support an operation, but the release before them does not."""
+        if isinstance(operation, FinishUpgrade) or self.state.permits(operation):
+            return False
+        return level_of(operation) <= supported_level(self.state.brokers.values())
+
+    async def require_level(self, level: int, feature: str) -> None:
+        """Make a feature level usable for a user who has asked for `feature`, such as "work queues".
+
+        If necessary, this finishes the upgrade, which rules out a rollback. Raises MetadataError, with
+        FAILED_PRECONDITION if a broker runs an older release or an operator holds the upgrade.
+        """
+        if level <= self.state.usable_level:
+            return
+        await self.refresh()
+        if level <= self.state.usable_level:
+            return
+        brokers = self.state.brokers.values()
+        check_support(level, brokers, feature)
+        target = min(supported_level(brokers), FEATURE_LEVEL)
+        if self.prepare_upgrade is not None:
+            await self.prepare_upgrade(target, feature)
+        await self.propose(FinishUpgrade(target))
 
     async def _decide(self, decide: Decide, deadline: float = math.inf) -> Operation | None:
         """Return what `decide` returns for the current metadata. Raises MetadataError, NotLeadingError.
@@ -482,7 +521,7 @@ class Controller:
             # The stream keeps the default, because earlier streams have none.
             complete = replace(settings, dedup_window_ms=self._dedup_window_ms)
             whole = replace(operation, settings=complete)
-            return whole if is_known(whole, state.feature_level, state.brokers.values()) else operation
+            return whole if state.permits(whole) else operation
 
         return _stream(await self.change(creation))
 
@@ -560,8 +599,7 @@ class Controller:
         def deletion(state: ClusterState) -> DeleteStream:
             operation = DeleteStream(name, state.stream(name).stream_id, request, noted=True)
             # Older brokers in the cluster do not know `noted`.
-            known = is_known(operation, state.feature_level, state.brokers.values())
-            return operation if known else replace(operation, noted=False)
+            return operation if state.permits(operation) else replace(operation, noted=False)
 
         return _stream(await self.change(deletion))
 
@@ -651,7 +689,7 @@ class _Metadata:
         """
         begun = time.thread_time()
         try:
-            operation = operations.decode(data)
+            operation = _decode_supported(data)
         except OperationError as error:
             raise ControllerStartError(
                 f"operation {index} of the metadata journal in {self._directory} cannot be applied: {error}"
@@ -693,6 +731,16 @@ class _Metadata:
 
 def _nobody(message: Message) -> None:
     raise AssertionError(f"a server without other members sent {message}")
+
+
+def _decode_supported(data: bytes) -> Operation:
+    operation = operations.decode(data)
+    if level_of(operation) > FEATURE_LEVEL:
+        raise OperationError(
+            f"it needs feature level {level_of(operation)}, and this version of liftbridge has "
+            f"{FEATURE_LEVEL}; start the version that wrote it, or a newer one"
+        )
+    return operation
 
 
 def _registration(payload: bytes) -> RegisterBroker:

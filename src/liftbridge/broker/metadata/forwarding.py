@@ -23,6 +23,7 @@ from liftbridge.metadata.mirror_operations import CheckMirror, PromoteMirror, St
 from liftbridge.metadata.operations import (
     CreateStream,
     DeleteStream,
+    FinishUpgrade,
     Operation,
     PauseStream,
     ResumeStream,
@@ -53,6 +54,7 @@ _REPEATABLE = (
     RegisterBroker,
     MarkBroker,
     Balance,
+    FinishUpgrade,
 )
 
 

@@ -26,6 +26,8 @@ from pathlib import Path
 from liftbridge.broker.datadir.durable_files import replace_file, sync_directory
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import Journal, JournalError
+from liftbridge.metadata.features import FEATURE_LEVEL
+from liftbridge.metadata.operations import FinishUpgrade
 from liftbridge.raft import Entry, EntryKind, Members, encode_members
 
 REFILL_FILE = "refill"
@@ -73,6 +75,8 @@ def create_initial_journal(data: DataDirectory, decision: CreateCluster | JoinCl
         logger.info("creating cluster %s in %s", cluster_id, data.path)
         members = encode_members(Members(voters=frozenset({node_id})))
         entries.append(Entry(1, 1, EntryKind.MEMBERS, members))
+        # A new cluster has no earlier release to go back to.
+        entries.append(Entry(2, 1, EntryKind.COMMAND, FinishUpgrade(FEATURE_LEVEL).encode()))
     else:
         cluster_id = decision.cluster_id
         logger.info("joining cluster %s of %s", cluster_id, ", ".join(decision.servers))

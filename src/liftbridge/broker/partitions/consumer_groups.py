@@ -32,7 +32,6 @@ from liftbridge.broker.partitions.group_fencing import Fences
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.metadata.coordinator_reports import CoordinatorReports
 from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import is_known
 from liftbridge.metadata.groups import (
     Group,
     Member,
@@ -143,7 +142,7 @@ class ConsumerGroups:
             member = None if group is None else group.members.get(consumer_id)
             replaced = member.joined if member is not None and replace else 0
             chosen = JoinGroup(group_id, consumer_id, wanted, coordinator, instance, replaced)
-            if is_known(chosen, state.feature_level, state.brokers.values()):
+            if state.permits(chosen):
                 return chosen
             # Without an instance, earlier versions know it. They refuse a consumer that is a member.
             return JoinGroup(group_id, consumer_id, wanted, coordinator)
