@@ -17,10 +17,11 @@ from client_support import both_backends, run
 from harness import Server
 from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from queue_support import filled
 
 import liftbridge.client as lc
 from liftbridge.client import spans, sync
@@ -417,3 +418,27 @@ def test_program_that_does_not_trace_imports_and_sends_nothing(shared, stubs, se
     environment = os.environ | {"OTEL_SDK_DISABLED": "true"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=60)
     assert done.stdout == f"{bool(setup)}\n", done.stderr
+
+
+def test_exporter_that_uses_the_client_makes_no_spans(client, traces):
+    name = filled(client)
+
+    class ToStream(SpanExporter):
+        def export(self, spans):
+            client.publish(name, b"published")
+            publisher.send(b"sent").result()
+            with client.subscribe(name, start="earliest") as messages:
+                stored.extend([next(messages), *messages.batch()])
+            with client.queue(name, group="g") as jobs:
+                next(jobs).done()
+
+    stored = []
+    with client.publisher(name) as publisher:  # opened outside of the export
+        traces.provider.add_span_processor(SimpleSpanProcessor(ToStream()))
+        with traces.span("checkout"):
+            pass
+    assert [each.name for each in traces.exporter.get_finished_spans()] == ["checkout"]
+    assert [(each.value, "traceparent" in each.headers) for each in stored] == [
+        (b"published", False),
+        (b"sent", False),
+    ]

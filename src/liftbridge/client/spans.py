@@ -12,6 +12,7 @@ to the one around it, and contexts whose spans have ended are skipped.
 
 Invariants:
 - The caller's headers are never changed, and headers that cannot be read never stop a reader.
+- Where OpenTelemetry suppresses instrumentation, there is no span, and no header is added.
 - Spans have no keys, values or subjects of stored messages, which may be personal data.
 
 Tests: tests/client/test_client_tracing.py.
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -73,6 +75,9 @@ class Sending:
 
     def __init__(self, tracer: trace.Tracer, name: str, headers: Headers, *, is_subject: bool) -> None:
         parent = context.get_current()
+        if _is_suppressed(parent):
+            self._span, self.headers = trace.INVALID_SPAN, headers
+            return
         ours, theirs = _span_context(parent), _span_context(_extracted(headers, context.Context()))
         # A message that belongs to another trace stays there, as when a program relays an outbox.
         foreign = theirs.is_valid and theirs.trace_id != ours.trace_id
@@ -140,7 +145,7 @@ class Reading:
 
     def received(self, messages: list[Message], since: int) -> list[Message]:
         """Record a batch that was asked for at a time, in ns since the epoch, and return it."""
-        if not messages:
+        if not messages or _is_suppressed(context.get_current()):
             return messages
         created = (
             (_span_context(_extracted(each.headers, context.Context())), each)
@@ -186,7 +191,9 @@ class JobSpans:
         if processing is not None:
             if delivery.result is not None:
                 processing.span.set_attribute("messaging.liftbridge.result", delivery.result.value)
-            processing.end(error)
+            if error is not None:
+                _record(processing.span, error)
+            processing.end(None)
 
     def end_all(self) -> None:
         """End the spans of the jobs that are given back."""
@@ -205,7 +212,11 @@ def _begin(
     # The conventions also ask for a link to the span that the new one would have had as its parent.
     links = [] if created == ambient else [trace.Link(each) for each in (created, ambient) if each.is_valid]
     attributes = _attributes("process", message.stream, headers) | more | _place(message)
-    span = tracer.start_span(f"process {message.stream}", parent, trace.SpanKind.CONSUMER, attributes, links)
+    if _is_suppressed(outer):
+        span = trace.NonRecordingSpan(created)
+    else:
+        name = f"process {message.stream}"
+        span = tracer.start_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)
     processing = _Processing(reader, span, outer)
     context.attach(context.set_value(_PROCESSING, processing, trace.set_span_in_context(span, parent)))
     return processing
@@ -254,10 +265,22 @@ def _place(message: Message | JobFields) -> Attributes:
 
 def _end(span: trace.Span, error: BaseException | None) -> None:
     if isinstance(error, Exception):  # a cancellation or Ctrl-C is no fault of the message
-        span.set_attribute("error.type", type(error).__qualname__)
+        _record(span, error)
+    span.end()
+
+
+def _record(span: trace.Span, error: BaseException) -> None:
+    span.set_attribute("error.type", type(error).__qualname__)
+    span.set_status(trace.Status(trace.StatusCode.ERROR))
+    with suppress(Exception):  # both call the `__str__` of the program's exception
         span.set_status(trace.Status(trace.StatusCode.ERROR, str(error)))
         span.record_exception(error)
-    span.end()
+
+
+def _is_suppressed(given: context.Context) -> bool:
+    """Whether libraries must make no spans in a context. The SDK marks that of an export, because the spans
+    of an exporter would be exported in turn. Its key has a random suffix, and no public name."""
+    return any(value for key, value in given.items() if str(key).startswith("suppress_instrumentation"))
 
 
 def _span_context(given: context.Context) -> Any:
