@@ -21,9 +21,14 @@ from liftbridge.client import sync
 PAGE = (Path(__file__).parents[2] / "docs" / "queues.md").read_text(encoding="utf-8")
 # A job prints its value, and lasts until the test sends a line.
 WORKER = """
-import multiprocessing, os, sys, time, anyio, liftbridge.client as lc, liftbridge.client.sync
-address, name, style, grace = sys.argv[1:]
+import sys
+if sys.argv[3] == "gevent":
+    from gevent import monkey
+    monkey.patch_all()
+import multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
+address, name, style, grace, *timeout = sys.argv[1:]
 settings = dict(group="g", grace=float(grace), lease=1, max_deliver=2, retry_delay=0.01)
+settings |= {"timeout": float(each) for each in timeout}
 
 def handler(job):
     if job.value == b"kills":
@@ -36,6 +41,8 @@ def handler(job):
         begun.wait()
         child.terminate()
         child.join()
+    if job.value == b"hangs":
+        time.sleep(600)
     if job.value == b"waits":
         print("waits", flush=True)
         os.read(0, 1)
@@ -53,7 +60,7 @@ if style in ("trio", "asyncio"):
     anyio.run(main, backend=style)
 else:
     with lc.sync.connect(address) as client:
-        client.work(name, handler, concurrency=int(style), **settings)
+        client.work(name, handler, concurrency=2 if style == "2" else 1, **settings)
 print("returned", flush=True)
 """
 styles = pytest.mark.parametrize("style", ["asyncio", "trio", "1", "2"])
@@ -104,6 +111,26 @@ def test_sigterm_gives_the_running_job_its_grace(server, plain, style, finishes)
     assert (queue.done, queue.waiting, queue.workers) == (finishes, 1, ())
     with plain.queue(name, group="g") as jobs:
         assert next(jobs).delivery == 1
+
+
+@pytest.mark.parametrize("style", ["1", "gevent"])
+def test_timeout_interrupts_a_blocking_call_of_the_main_thread(server, plain, style):
+    name = filled(plain)
+    for value in (b"hangs", b"short"):
+        plain.publish(name, value)
+    with program("-c", WORKER, server.address, name, style, "1", "0.3") as worker:
+        counted(plain, name, done=1, dead=1)
+        worker.send_signal(signal.SIGTERM)
+        assert worker.communicate(timeout=TIMEOUT)[0] == "returned\n"
+
+
+def test_job_that_blocks_the_event_loop_beyond_its_timeout_goes_to_another_worker(server, plain):
+    name = filled(plain)
+    plain.publish(name, b"hangs")
+    with program("-c", WORKER, server.address, name, "asyncio", "1", "0.1"):
+        counted(plain, name, in_progress=1)
+        with plain.queue(name, group="g") as jobs:
+            assert next(jobs).value == b"hangs"
 
 
 def test_handler_can_end_its_child_with_sigterm(server, plain):

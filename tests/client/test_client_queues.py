@@ -130,8 +130,11 @@ def test_own_loop_gives_each_job_one_result(server, plain, backend):
     assert run(backend, scenario) == (2, [])
 
 
-@pytest.mark.parametrize(("error", "delivery"), [(KeyboardInterrupt, 1), (OSError, 2)])
-def test_only_an_exception_counts_for_the_jobs_of_a_block(plain, error, delivery):
+@pytest.mark.parametrize(
+    ("error", "delivery"),
+    [(KeyboardInterrupt, 1), (OSError, 2), (SystemExit, 2), (asyncio.CancelledError, 2)],
+)
+def test_exception_other_than_ctrl_c_counts_for_the_jobs_of_a_block(plain, error, delivery):
     name = filled(plain, 1)
     with pytest.raises(error), plain.queue(name, group=GROUP, retry_delay=0.01) as jobs:
         left = next(jobs)
@@ -171,7 +174,15 @@ def test_wrong_delay_is_refused(plain, wrong, error, text):
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"concurrency": 0}, {"lease": 0.1}, {"max_deliver": 0}, {"grace": float("nan")}, {"start": 3}]
+    "wrong",
+    [
+        {"concurrency": 0},
+        {"timeout": 0},
+        {"lease": 0.1},
+        {"max_deliver": 0},
+        {"grace": float("nan")},
+        {"start": 3},
+    ],
 )
 def test_wrong_setting_is_refused(plain, wrong):
     with pytest.raises(ValueError, match=next(iter(wrong))):

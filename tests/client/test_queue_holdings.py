@@ -36,7 +36,7 @@ def test_reserve_is_valid_from_the_sending_of_a_request_not_from_its_answer():
 def test_new_call_tells_all_unconfirmed_results_again():
     holdings = opened()
     deliver(holdings, *range(6))
-    jobs = [holdings.start() for _ in range(5)]
+    jobs = [holdings.start(0) for _ in range(5)]
     holdings.finish(jobs[0], Result.DONE)
     deliver(holdings, confirmed=holdings.request(0.0).sequence)
     holdings.finish(jobs[1], Result.DONE)
@@ -54,7 +54,7 @@ def test_new_call_tells_all_unconfirmed_results_again():
 def test_result_is_unhurried_unless_somebody_waits(awaiting):
     holdings = opened()
     deliver(holdings, 7)
-    holdings.finish(holdings.start(), Result.DONE)
+    holdings.finish(holdings.start(0), Result.DONE)
     holdings.awaiting = awaiting
     assert holdings.request(0.0).unhurried == (not awaiting)
 
@@ -62,9 +62,9 @@ def test_result_is_unhurried_unless_somebody_waits(awaiting):
 def test_result_of_a_lost_job_is_not_taken_for_its_next_delivery():
     holdings = opened()
     deliver(holdings, 7, 8)
-    first = holdings.start()
+    first = holdings.start(0)
     assert deliver(holdings, 7, lost=[7, 8], deliveries=[2]) == [first]
-    second = holdings.start()
+    second = holdings.start(0)
     holdings.finish(first, Result.DONE)
     assert holdings.request(0.0) == pb.WorkRequest(sequence=2, start=[7], credit=1)
     assert (first.lost, second.lost, second.number, second.suspect) == (True, False, 2, True)
@@ -74,7 +74,7 @@ def test_many_failures_with_long_reasons_take_several_requests():
     holdings = opened()
     deliver(holdings, *range(1000))
     for _ in range(1000):
-        holdings.finish(holdings.start(), Result.REJECT, "\udcff" + "é" * 5000)
+        holdings.finish(holdings.start(0), Result.REJECT, "\udcff" + "é" * 5000)
     requests = []
     while holdings.dirty:
         requests.append(holdings.request(0.0))
@@ -105,7 +105,7 @@ def test_partitions_take_turns_with_slow_jobs():
         credit.share(1, 0.0)
         (one,) = (each for each in partitions if each.offer)
         deliver(one, offset)
-        one.finish(one.start(), Result.DONE)
+        one.finish(one.start(0), Result.DONE)
         asked.append(one.partition)
     assert asked == [0, 1, 2, 0, 1, 2]
 
@@ -133,7 +133,7 @@ def test_one_slow_job_among_many_does_not_cost_the_reserve():
 def test_stalled_worker_gives_its_reserve_back_while_that_is_valid(now, released):
     credit, (only,) = credit_of(1, 1e-5)
     deliver(only, *range(100))
-    only.start()
+    only.start(0)
     credit.started_at = 0.0
     credit.share(0, now)
     assert len(only.request(now).release) == released
@@ -144,7 +144,7 @@ def test_reserve_is_not_released_while_later_jobs_may_be_on_their_way():
     credit, (only,) = credit_of(1, 1e-5)
     only.ask(20, 0.0)
     deliver(only, *range(10))
-    only.start()
+    only.start(0)
     credit.started_at = 0.0
     credit.share(0, 1.0)
     withdrawal = only.request(1.0)

@@ -5,7 +5,7 @@ enter a block in one task and leave it in another. So the tasks of a client run 
 its own.
 
 Invariants:
-- When `Background` or a `Job` is left, its tasks have ended.
+- When `Background` or a `Job` is left, its tasks have ended. The owner of a `DetachedTask` has to end it.
 - An unexpected exception of a task is raised where its block is left. It never ends other programs' tasks.
 - Only the event loop that has opened the client can use it. Another one would wait for ever.
 - Ctrl-C is for the tasks of the program. With Trio it would otherwise be raised in whatever runs just then.
@@ -18,6 +18,7 @@ Tests: tests/client/test_client_lifespans.py.
 from __future__ import annotations
 
 import contextvars
+import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -119,6 +120,49 @@ class Job:
             self._ended.set()
 
 
+class DetachedTask:
+    """A task outside of all cancel scopes, which is cancelled as is usual in its event loop.
+
+    A cancel scope of anyio cancels every `await` within it, also those in `finally` blocks. Code that is
+    written for asyncio expects a single CancelledError. `work` may raise nothing but that cancellation.
+    """
+
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, None]], on_end: Callable[[], None]) -> None:
+        self.cancel: Callable[[], object]
+        if sniffio.current_async_library() == "trio":
+            scope = anyio.CancelScope()
+
+            async def run() -> None:
+                try:
+                    with scope:
+                        await work()
+                finally:
+                    on_end()
+
+            _start(run)
+            self.cancel = scope.cancel
+        else:
+            task: Any = _start(work)
+            task.add_done_callback(lambda _: on_end())
+            self.cancel = task.cancel
+
+
+def cancels_current_task(error: BaseException) -> bool:
+    """Whether an exception is a cancellation of the running task.
+
+    On asyncio, a task that awaits another, cancelled task also gets CancelledError. Python 3.10 cannot tell
+    these apart.
+    """
+    trio, asyncio = sys.modules.get("trio"), sys.modules.get("asyncio")
+    if asyncio is None or not isinstance(error, asyncio.CancelledError):
+        return trio is not None and isinstance(error, trio.Cancelled)
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # no event loop runs in this thread
+        return False
+    return not hasattr(task, "cancelling") or task.cancelling() > 0
+
+
 def protected(work: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Coroutine[Any, Any, Any]]:
     """Return a function for a task in which Ctrl-C raises nothing.
 
@@ -180,4 +224,13 @@ def _start(work: Callable[[], Coroutine[Any, Any, None]]) -> object:
     return asyncio.ensure_future(work())
 
 
-__all__ = ["Background", "Job", "callbacks_know_their_loop", "current_clock", "for_signals", "protected"]
+__all__ = [
+    "Background",
+    "DetachedTask",
+    "Job",
+    "callbacks_know_their_loop",
+    "cancels_current_task",
+    "current_clock",
+    "for_signals",
+    "protected",
+]

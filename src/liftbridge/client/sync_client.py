@@ -420,6 +420,7 @@ class Client(_Facade[client.Client]):
         group: str,
         concurrency: int = 1,
         grace: float = 25.0,
+        timeout: float | None = None,
         max_deliver: int | None = None,
         retry_delay: float | None = None,
         max_retry_delay: float | None = None,
@@ -430,7 +431,8 @@ class Client(_Facade[client.Client]):
         """Call a handler for each job that this worker gets, as `liftbridge.client.Client.work` does.
 
         With a `concurrency` of 1 the handler runs in this thread, and Ctrl-C interrupts it. With more, it
-        runs in so many threads.
+        runs in so many threads. Instead of being cancelled, a handler gets a `BaseException`. Outside of the
+        main thread, that happens only when its current blocking call returns.
         """
         jobs = self.queue(
             stream,
@@ -442,7 +444,8 @@ class Client(_Facade[client.Client]):
             reserve=reserve,
             start=start,
         )
-        queues.Working(jobs, handler, concurrency, grace).run(self._original._router.tasks)
+        tasks = self._original._router.tasks
+        queues.work(jobs, handler, tasks, concurrency=concurrency, grace=grace, timeout=timeout)
 
 
 def _connecting(

@@ -106,9 +106,10 @@ class Holdings:
 
     # What the worker does.
 
-    def start(self) -> Delivery:
+    def start(self, now: float) -> Delivery:
         """Start the first job of the reserve."""
         job = self.reserve.popleft()
+        job.began = now
         self.started[job.offset] = job  # an earlier delivery has failed, and the leader knows that
         self.running += 1
         self._begun.append(job)

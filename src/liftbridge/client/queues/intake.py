@@ -39,6 +39,7 @@ from liftbridge.client.queues.calls import WorkCall
 from liftbridge.client.queues.credit import Credit
 from liftbridge.client.queues.holdings import Delivery, Holdings, Result
 from liftbridge.client.queues.leases import Leases, look_interval
+from liftbridge.client.queues.outcomes import is_shutdown, reason_of
 from liftbridge.client.routing import Router
 from liftbridge.client.tracing import spans_of
 from liftbridge.client.values import StreamInfo
@@ -51,6 +52,7 @@ _SHORT = 0.0005  # seconds of a job whose start is not worth a write
 _TURN = 0.002  # seconds for which short jobs may keep the event loop, and their results stay untold
 _LOOK = 0.5  # seconds between two looks for a new leader while one is silent
 _FIRST_ANSWERS = 1.0  # seconds for which a new worker waits for all partitions, if some have answered
+_LEFT_WITHOUT_RESULT = "the worker left its `queue` block without giving the job a result"
 
 
 class Intake:
@@ -62,6 +64,8 @@ class Intake:
 
     Attributes:
         stopped: whether `take` returns no more jobs.
+        timeout: seconds that a job may take; infinite unless whoever runs the jobs enforces a limit.
+        failure: the error that has ended the worker.
         spans: None unless the program traces. Whoever hands a job to the program begins its span.
     """
 
@@ -79,6 +83,7 @@ class Intake:
         self.opening = opening
         self.credit = Credit(most_reserve)
         self.stopped = False
+        self.timeout = math.inf
         spans = spans_of(options)
         self.spans = None if spans is None else spans.jobs(opening.group, opening.worker)
         self._calls: dict[int, WorkCall] = {}
@@ -88,26 +93,28 @@ class Intake:
         self._sleepers: deque[anyio.Event] = deque()
         self._waiting = 0  # tasks in `take`: the sleepers, and those that were woken and have not run
         self._hungry_since = self._turn_end = -math.inf
-        self._failure: LiftbridgeError | None = None
+        self.failure: LiftbridgeError | None = None
         self._running = 0  # calls whose tasks have not ended
         self._changed = Wakeup()
         self._closed = False
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[Intake]:
-        """Be a worker for a block. An exception is a failure of the jobs that have no result yet."""
+        """Be a worker for a block. `abandon` tells what becomes of jobs that have no result at its end."""
         self._router.forget(self.opening.stream)
         info = await self._router.stream(self.opening.stream)
         self._created = info.creation_timestamp
         async with Task(self._router.tasks, lambda: self._run(info)):
-            leases = Leases(self._router, self._calls, self.opening)
+            leases = Leases(self._router, self._calls, self.opening, lambda: self.timeout)
             try:
                 await self._first_answers()
                 self._watch.begin(info.name, self._follow)
                 yield self
             except BaseException as error:
-                self.abandon(error)
+                self.abandon(error, is_shutdown=is_shutdown(error))
                 raise
+            else:
+                self.abandon(None, is_shutdown=False)
             finally:
                 self._watch.end(self._follow)
                 if self.spans is not None:
@@ -130,12 +137,12 @@ class Intake:
             if job is None:
                 await self._wait(now)
                 continue
-            credit.started_at = job.began = now
+            credit.started_at = now
             unseen = credit.duration < _SHORT and now < self._turn_end and not job.suspect
             if unseen or await self._announce(job):
                 return job
-        if self._failure is not None:
-            raise self._failure
+        if self.failure is not None:
+            raise self.failure
         return None
 
     def finish(self, job: Delivery, error: BaseException | None) -> None:
@@ -144,7 +151,7 @@ class Intake:
         if error is None:
             job.holdings.finish(job, Result.DONE)
         else:
-            job.holdings.finish(job, Result.RETRY, f"{type(error).__name__}: {error}")
+            job.holdings.finish(job, Result.RETRY, reason_of(error))
         if self.spans is not None:
             self.spans.end(job, error)
 
@@ -163,8 +170,8 @@ class Intake:
         job.holdings.awaiting += 1
         try:
             while not job.settled:
-                if self._failure is not None or self._closed:
-                    raise self._failure or ClientClosedError(f"the worker has ended before {job} was stored")
+                if self.failure is not None or self._closed:
+                    raise self.failure or ClientClosedError(f"the worker has ended before {job} was stored")
                 await job.holdings.settling.wait()
         finally:
             job.holdings.awaiting -= 1
@@ -178,15 +185,28 @@ class Intake:
         self._share()
         self._wake(len(self._sleepers))
 
-    def abandon(self, error: BaseException | None) -> None:
-        """Stop, and end the jobs that have no result. After an Exception they have failed."""
+    def release_started(self) -> None:
+        """Stop, and give back the jobs that have no result. This is for an orderly shutdown."""
         self.stop()
-        for holdings in self.credit.partitions:
-            for job in holdings.started.values():
-                if isinstance(error, Exception):
-                    self.finish(job, error)
-                else:
-                    holdings.finish(job, Result.RELEASE)
+        for job in self._unfinished():
+            job.holdings.finish(job, Result.RELEASE)
+
+    def abandon(self, error: BaseException | None, *, is_shutdown: bool) -> None:
+        """The program leaves its block. Jobs without a result have failed, unless it shuts down."""
+        if isinstance(error, GeneratorExit):  # the block is in a generator whose loop was left
+            error = None
+        if is_shutdown or (error is None and self.stopped):
+            self.release_started()
+            return
+        self.stop()
+        for job in self._unfinished():
+            if error is None:
+                job.holdings.finish(job, Result.RETRY, _LEFT_WITHOUT_RESULT, after_ms=0)
+            else:
+                self.finish(job, error)
+
+    def _unfinished(self) -> list[Delivery]:
+        return [job for each in self.credit.partitions for job in each.started.values() if job.result is None]
 
     # Taking jobs.
 
@@ -196,7 +216,7 @@ class Intake:
             holdings = ready[0]
             if holdings.reserve and now < holdings.valid_until:
                 ready.rotate(-1)
-                return holdings.start()
+                return holdings.start(now)
             ready.popleft()  # its next response brings it back
         return None
 
@@ -312,7 +332,7 @@ class Intake:
 
     def _fail(self, error: LiftbridgeError | None) -> None:
         """End the waits of the program."""
-        self._failure = self._failure or error
+        self.failure = self.failure or error
         self.stop()
         self._changed.wake()
         for holdings in self.credit.partitions:
@@ -355,15 +375,14 @@ class Intake:
             with anyio.move_on_after(seconds):
                 while not self.stopped and not (calls and enough(call.live for call in calls)):
                     await self._changed.wait()
-            if self._failure is not None:
-                raise self._failure
+            if self.failure is not None:
+                raise self.failure
             if not any(call.live for call in calls):
                 text = f"no leader of stream {self.opening.stream!r} has answered the worker"
                 faults = (call.fault for call in calls if call.fault is not None)
                 raise next(faults, UnavailableError(StatusCode.UNAVAILABLE, text))
 
     async def _leave(self) -> None:
-        self.abandon(None)
         for call in self._calls.values():
             call.leave()
         with anyio.move_on_after(self._options.timeout):

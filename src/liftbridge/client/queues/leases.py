@@ -5,6 +5,9 @@ job would go to a second worker. So a thread looks at when each leader has last 
 is too long ago and jobs are started, it tells the leader over a connection of its own. This also covers a
 call whose connection is dead without a sign. While the calls work, the thread only sleeps.
 
+Nothing can cancel a handler that blocks the event loop. When a job is past its timeout, the thread therefore
+lets the lease expire, and the leader fails the jobs of this worker.
+
 Invariant: the thread changes no holdings. The calls learn which jobs are lost.
 
 Tests: tests/client/test_client_queue_faults.py.
@@ -14,13 +17,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from time import monotonic
 
 import anyio
 
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.queues.calls import SERVICE, WorkCall
+from liftbridge.client.queues.outcomes import CLEANUP_SECONDS
 from liftbridge.client.routing import Router
 from liftbridge.proto import queue_pb2
 
@@ -40,7 +44,14 @@ def look_interval(opening: queue_pb2.Open) -> float:
 class Leases:
     """The thread of a worker. The event loop adds to `calls` while it runs."""
 
-    def __init__(self, router: Router, calls: Mapping[int, WorkCall], opening: queue_pb2.Open) -> None:
+    def __init__(
+        self,
+        router: Router,
+        calls: Mapping[int, WorkCall],
+        opening: queue_pb2.Open,
+        job_timeout: Callable[[], float],
+    ) -> None:
+        self._job_timeout = job_timeout
         self._interval = look_interval(opening)
         self._router = router
         self._calls = calls
@@ -64,7 +75,14 @@ class Leases:
                     logger.info("no lease could be extended: %s", error)
 
     def _neglected(self) -> list[WorkCall]:
-        return [call for call in list(self._calls.values()) if _is_neglected(call)]
+        calls = list(self._calls.values())
+        neglected = [call for call in calls if _is_neglected(call)]
+        return [] if neglected and self._has_overdue_job(calls) else neglected
+
+    def _has_overdue_job(self, calls: list[WorkCall]) -> bool:
+        latest = monotonic() - self._job_timeout() - CLEANUP_SECONDS
+        jobs = (job for call in calls for job in call.holdings.started.copy().values())
+        return any(job.result is None and job.began < latest for job in jobs)
 
     async def _stand_in(self) -> None:
         """Extend leases until the calls do so again, or the thread is to end."""

@@ -5,6 +5,8 @@ Tests: tests/client/test_client_queues.py.
 
 from __future__ import annotations
 
+import inspect
+import math
 import os
 import socket
 from collections.abc import AsyncIterator
@@ -16,19 +18,22 @@ from liftbridge.client.partition_watch import PartitionWatch
 from liftbridge.client.queues.delays import milliseconds_of
 from liftbridge.client.queues.intake import Intake
 from liftbridge.client.queues.jobs import Job
-from liftbridge.client.queues.working import SIGTERM, Handler, Working
+from liftbridge.client.queues.runners import Handler, TaskRunner
+from liftbridge.client.queues.sigterm import SIGTERM
+from liftbridge.client.queues.working import Supervisor
 from liftbridge.client.routing import Router
 from liftbridge.proto import queue_pb2
 
 _WEEK = 7 * 86_400
 _BOUNDS: dict[str, tuple[float, float]] = {
     "concurrency": (1, 5_000),
-    "grace": (0, float("inf")),
+    "grace": (0, math.inf),
     "lease": (1, 3_600),
     "max_deliver": (1, 1_000_000),
     "max_retry_delay": (0.001, _WEEK),
     "reserve": (0, 2_000),
     "retry_delay": (0.001, _WEEK),
+    "timeout": (0.01, math.inf),
 }
 
 
@@ -53,7 +58,7 @@ class Queue:
         return Job(self._intake, delivery)
 
     def stop(self) -> None:
-        """End the iteration. Jobs that are started can still be finished inside the block."""
+        """End the iteration. Started jobs can still be finished inside the block, or are given back."""
         self._intake.stop()
 
 
@@ -72,6 +77,7 @@ class QueueMethods:
         group: str,
         concurrency: int = 1,
         grace: float = 25.0,
+        timeout: float | None = None,
         max_deliver: int | None = None,
         retry_delay: float | None = None,
         max_retry_delay: float | None = None,
@@ -81,19 +87,22 @@ class QueueMethods:
     ) -> None:
         """Call a handler for each job that this worker gets from a stream, until the worker has to end.
 
-        Returning confirms the job. An exception is logged, and the job comes again later. The handler may
-        also call `job.retry` or `job.reject`.
+        Returning confirms the job. Any exception is logged and counts as a failure, and the job comes again
+        later. The handler may also call `job.retry` or `job.reject`.
 
         This returns on SIGTERM, unless the program handles that signal itself. Then, and when it is
         interrupted, no further job starts, and those that run get `grace` to finish.
 
         Args:
             concurrency: how many jobs run at a time.
-            grace: in seconds. Jobs that take longer go back to the queue, and that is no failure.
+            grace: in seconds. Then the handlers are cancelled, and their jobs go back to the queue.
+            timeout: seconds after which a handler is cancelled and its job fails. None is no limit.
+
+        A cancelled handler has three seconds to clean up.
 
         The other arguments and the errors are those of `queue`.
         """
-        check_handler(handler, concurrency, grace)
+        check_handler(handler, concurrency, grace, timeout)
         block = self.queue(
             stream,
             group=group,
@@ -106,7 +115,12 @@ class QueueMethods:
         )
         with SIGTERM.caught():
             async with block as jobs:
-                await Working(jobs._intake, handler, concurrency).run(self._router.tasks, grace)
+                intake = jobs._intake
+                intake.timeout = timeout or math.inf
+                supervisor = Supervisor(intake, lambda: TaskRunner(intake, handler), concurrency, grace)
+                await supervisor.run(self._router.tasks)
+        if supervisor.failure is not None:
+            raise supervisor.failure
 
     @asynccontextmanager
     async def queue(
@@ -123,8 +137,8 @@ class QueueMethods:
     ) -> AsyncIterator[Queue]:
         """Take jobs in a loop of your own: `async with client.queue("s", group="g") as jobs: async for ...`.
 
-        Give each job a result, such as `job.done()`. When the block is left, the jobs without one go back to
-        the queue. After an exception they count as failed. While no server can be reached, the worker waits.
+        Give each job a result, such as `job.done()`. Jobs that have none when the block is left count as
+        failed, except after `stop`, Ctrl-C or a cancellation. The worker waits while no server answers.
 
         Args:
             group: its workers share the jobs. Each group gets all messages of the stream.
@@ -143,8 +157,8 @@ class QueueMethods:
             RpcError: FAILED_PRECONDITION, cursors are off or a server of the cluster is too old.
             ValueError: a number is outside of its limits.
         """
-        _check(max_deliver=max_deliver, retry_delay=retry_delay, max_retry_delay=max_retry_delay)
-        _check(lease=lease, reserve=reserve)
+        check_numbers(max_deliver=max_deliver, retry_delay=retry_delay, max_retry_delay=max_retry_delay)
+        check_numbers(lease=lease, reserve=reserve)
         if start not in ("earliest", "new"):
             raise ValueError(f"a queue starts with 'earliest' or 'new', not with {start!r}")
         opening = queue_pb2.Open(
@@ -162,14 +176,16 @@ class QueueMethods:
             yield Queue(intake)
 
 
-def check_handler(handler: object, concurrency: int, grace: float) -> None:
+def check_handler(handler: object, concurrency: int, grace: float, timeout: float | None) -> None:
     """Check the arguments that only `work` has. Raises TypeError and ValueError."""
     if not callable(handler):
         raise TypeError(f"the handler is a function that takes a job, not {handler!r}: pass it uncalled")
-    _check(concurrency=concurrency, grace=grace)
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError("the handler is a generator, so calling it would not do the job: remove its `yield`")
+    check_numbers(concurrency=concurrency, grace=grace, timeout=timeout)
 
 
-def _check(**numbers: float | None) -> None:
+def check_numbers(**numbers: float | None) -> None:
     for name, number in numbers.items():
         least, most = _BOUNDS[name]
         if number is not None and not (isinstance(number, (int, float)) and least <= number <= most):

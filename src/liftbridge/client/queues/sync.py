@@ -9,14 +9,13 @@ Tests: tests/client/test_client_queues.py, tests/client/test_client_queue_progra
 from __future__ import annotations
 
 import inspect
+import math
+import queue
 import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from datetime import timedelta
 from typing import Any
-
-import anyio
 
 from liftbridge.client.background import Background
 from liftbridge.client.background import Job as Task
@@ -24,11 +23,11 @@ from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.queues import jobs, methods
 from liftbridge.client.queues.holdings import Delivery
 from liftbridge.client.queues.intake import Intake
-from liftbridge.client.queues.working import SIGTERM, GraceOver, note_failure, note_grace_over
+from liftbridge.client.queues.outcomes import is_shutdown
+from liftbridge.client.queues.runners import NEEDS_ASYNC, ThreadRunner
+from liftbridge.client.queues.sigterm import SIGTERM
+from liftbridge.client.queues.working import Supervisor
 from liftbridge.client.sync_loop import EventLoop, Held
-
-_LOOK = 0.1  # seconds in which the caller notices that the threads have to end
-_NEEDS_ASYNC = "the handler is `async`, and this client cannot run it: use liftbridge.client.connect"
 
 
 class Job(jobs.JobFields):
@@ -77,7 +76,9 @@ class Queue:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._loop.forked:
             with suppress(ClientClosedError):  # then it has ended, too
-                self._loop.call(self._intake.abandon, error)
+                self._loop.call(
+                    self._intake.abandon, error, is_shutdown=error is not None and is_shutdown(error)
+                )
                 self._held.close(failed=False)
         if self._intake.spans is not None:
             self._intake.spans.leave()
@@ -94,102 +95,71 @@ class Queue:
         return Job(self._loop, self._intake, delivery)
 
     def stop(self) -> None:
-        """End the iteration. Jobs that are started can still be finished inside the block."""
+        """End the iteration. Started jobs can still be finished inside the block, or are given back."""
         self._loop.call(self._intake.stop)
 
 
-class Working:
-    """The threads that call a handler."""
+def work(
+    jobs: Queue, handler: Handler, tasks: Background, *, concurrency: int, grace: float, timeout: float | None
+) -> None:
+    """Call a handler for each job until SIGTERM or Ctrl-C. Raises the error that has ended the worker."""
+    methods.check_handler(handler, concurrency, grace, timeout)
+    if inspect.iscoroutinefunction(handler):
+        raise TypeError(NEEDS_ASYNC)
+    with SIGTERM.caught(), jobs:
+        loop, intake = jobs._loop, jobs._intake
+        intake.timeout = timeout or math.inf
+        for_caller = _CallerThread(loop, intake)
 
-    def __init__(self, queue: Queue, handler: Handler, concurrency: int, grace: float) -> None:
-        methods.check_handler(handler, concurrency, grace)
-        if inspect.iscoroutinefunction(handler):
-            raise TypeError(_NEEDS_ASYNC)
-        self._queue = queue
-        self._loop = queue._loop
-        self._handler = handler
-        self._concurrency = concurrency
-        self._grace = grace
-        self._failure: BaseException | None = None
+        def start_runner() -> ThreadRunner:
+            runner = ThreadRunner(loop, intake, lambda job: handler(Job(loop, intake, job)))
+            if concurrency == 1:
+                for_caller.submit(runner)
+            else:  # a daemon, because a handler that cannot be stopped must not keep the process alive
+                threading.Thread(target=runner.run, name="job", daemon=True).start()
+            return runner
 
-    def run(self, tasks: Background) -> None:
-        """Work until SIGTERM or Ctrl-C. Raises the error that has ended the worker."""
-        concurrency = self._concurrency
-        in_main = concurrency == 1 and threading.current_thread() is threading.main_thread()
-        with SIGTERM.caught(), self._queue, ExitStack() as stack, suppress(GraceOver):
-            stack.callback(self._give_back)
-            watching = Held(self._loop, self._loop.call(Task, tasks, lambda: self._watch(in_main)))
-            watching.open()
+        supervisor = loop.call(Supervisor, intake, start_runner, concurrency, grace)
+        if concurrency == 1:
+            for_caller.run(supervisor, tasks)
+        else:
+            loop.run(supervisor.run, tasks)
+    if supervisor.failure is not None:
+        raise supervisor.failure
+
+
+class _CallerThread:
+    """Executes runners in the thread that has called `work`, with their supervisor in the event loop."""
+
+    def __init__(self, loop: EventLoop, intake: Intake) -> None:
+        self._loop = loop
+        self._intake = intake
+        self._submitted: queue.Queue[ThreadRunner | None] = queue.Queue()
+        self._newest: ThreadRunner | None = None
+
+    def submit(self, runner: ThreadRunner) -> None:
+        self._newest = runner
+        self._submitted.put(runner)
+
+    def run(self, supervisor: Supervisor, tasks: Background) -> None:
+        async def supervise() -> None:
             try:
-                if concurrency == 1:
-                    self._handle_jobs()
-                else:
-                    self._handle_in_threads(concurrency)
+                await supervisor.run(tasks)
             finally:
-                with suppress(ClientClosedError):
-                    watching.close(failed=False)
+                self._submitted.put(None)
 
-    def _give_back(self) -> None:
-        """Whatever ends the worker is no failure of the jobs that still run."""
-        with suppress(ClientClosedError):
-            self._loop.call(self._queue._intake.abandon, None)
-
-    async def _watch(self, in_main: bool) -> None:
-        await SIGTERM.wait(self._queue._intake)
-        self._queue._intake.stop()
-        if in_main:
-            await anyio.sleep(self._grace)
-            note_grace_over(self._queue._intake, self._grace)
-            SIGTERM.interrupt_main()
-
-    def _handle_in_threads(self, count: int) -> None:
-        # Daemons, because nothing can end a thread whose job takes longer than the grace.
-        threads = [threading.Thread(target=self._in_thread, name="job", daemon=True) for _ in range(count)]
+        supervising = Held(self._loop, self._loop.call(Task, tasks, supervise))
+        supervising.open()
         try:
-            for thread in threads:
-                thread.start()
-            while not self._queue._intake.stopped and self._failure is None:
-                time.sleep(_LOOK)
+            while (runner := self._submitted.get()) is not None:
+                runner.run()
         finally:
             with suppress(ClientClosedError):
-                self._queue.stop()
-            end = time.monotonic() + self._grace
-            for thread in threads:
-                if thread.is_alive():
-                    thread.join(min(max(end - time.monotonic(), 0), threading.TIMEOUT_MAX))
-            if any(thread.is_alive() for thread in threads):
-                note_grace_over(self._queue._intake, self._grace)
-        if self._failure is not None:
-            raise self._failure
+                self._loop.call(self._stop)
+                supervising.close(failed=False)
 
-    def _in_thread(self) -> None:
-        try:
-            self._handle_jobs()
-        except BaseException as error:  # raised again in the thread of the caller
-            self._failure = self._failure or error
-
-    def _handle_jobs(self) -> None:
-        intake = self._queue._intake
-        job = self._loop.run(intake.take)
-        while job is not None:
-            failure: BaseException | None = None
-            try:
-                returned = self._handler(Job(self._loop, intake, job))
-            except (Exception, SystemExit) as error:
-                note_failure(job, error)
-                failure = error
-            if isinstance(failure, SystemExit):
-                self._loop.call(intake.finish, job, failure)
-                raise failure
-            if failure is None and inspect.iscoroutine(returned):
-                returned.close()
-                raise TypeError(_NEEDS_ASYNC)  # to confirm the job would lose it
-            job = self._loop.run(self._next, job, failure)
-
-    async def _next(self, job: Delivery, failure: BaseException | None) -> Delivery | None:
-        """One visit to the event loop for each job."""
-        intake = self._queue._intake
-        intake.finish(job, failure)
-        if SIGTERM.received:
-            intake.stop()
-        return await intake.take()
+    def _stop(self) -> None:
+        """After Ctrl-C, the supervisor must not wait for a runner that will never be executed."""
+        self._intake.stop()
+        if self._newest is not None:
+            self._newest.ended.set()
