@@ -1,11 +1,15 @@
 """Runs a server in the foreground, for `liftbridge [flags]` and `liftbridge dev`.
 
-An error at the start ends it with one line on standard error and the exit status 1. A service manager that
-has started the server hears how it is (`obs/notify.py`).
+A failed start prints one line on standard error and exits with status 1. A service manager that has started
+the server is notified of its state (`obs/notify.py`).
+
+When the journal of systemd reads standard error, that line has the priority of an error, and a failure that
+only the operator can correct exits with status 2, so that the unit does not restart the server in vain.
 """
 
 from __future__ import annotations
 
+import errno
 import gc
 import logging
 import os
@@ -25,7 +29,7 @@ from liftbridge.broker.metadata.controller import ControllerStartError
 from liftbridge.broker.metadata.initial_journal import BootstrapError as FoundingError
 from liftbridge.broker.parts import Parts, ServerStartError, background
 from liftbridge.cli.exits import Exit
-from liftbridge.nats.embedded import EmbeddedNatsError
+from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
 from liftbridge.obs import logs, notify
 from liftbridge.obs.endpoint import Endpoint
 from liftbridge.printable import printable
@@ -42,6 +46,8 @@ START_ERRORS = (
     EmbeddedNatsError,
     InternalStreamError,
 )
+_PERMANENT_ERRORS = (ConfigError, EmbeddedNatsConfigError, DataDirectoryError)
+_PERMANENT_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
 
 
 def run_server(
@@ -69,7 +75,7 @@ def run_server(
         def observe(parts: Parts) -> Callable[..., Awaitable[None]]:
             if notifier is not None:
                 notifier.reasons = parts.unready
-            return Endpoint(parts).run
+            return Endpoint(parts, os.environ.get("LIFTBRIDGE_READY_URL_FILE")).run
 
         server = Server(
             config,
@@ -107,12 +113,27 @@ def status_of(run: Callable[[], None]) -> int:
             if logs.is_json():
                 return Exit.FAILED  # the traceback of Python would be no object
             raise
+        under_systemd = logs.is_journal(sys.stderr)
         if logs.is_json():
             logging.getLogger("liftbridge").critical("%s", reason)
         else:
-            print(f"liftbridge: {printable(str(reason))}", file=sys.stderr)
-        return Exit.NOT_TAKEN if isinstance(reason, NotTakenError) else Exit.FAILED
+            priority = logs.journal_prefix(logging.CRITICAL) if under_systemd else ""
+            print(f"{priority}liftbridge: {printable(str(reason))}", file=sys.stderr)
+        if isinstance(reason, NotTakenError):
+            return Exit.NOT_TAKEN
+        return Exit.USAGE if under_systemd and _is_permanent(reason) else Exit.FAILED
     return Exit.OK
+
+
+def _is_permanent(error: BaseException) -> bool:
+    """Whether a start will fail again until somebody corrects the configuration or the files that it names.
+
+    A busy port, a missing address, a full disk and trouble with other servers may pass without that.
+    """
+    cause = error.__cause__
+    if isinstance(cause, OSError) and not isinstance(error, ConfigError):
+        return cause.errno in _PERMANENT_ERRNOS
+    return isinstance(error, _PERMANENT_ERRORS) or isinstance(cause, ConfigError)
 
 
 def _tell_defects(error: BaseException) -> None:

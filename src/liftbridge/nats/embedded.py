@@ -72,6 +72,10 @@ class EmbeddedNatsError(Exception):
     """The embedded NATS server cannot be started. The text has the reason and its last log lines."""
 
 
+class EmbeddedNatsConfigError(EmbeddedNatsError):
+    """The embedded NATS server rejects its configuration."""
+
+
 def find_nats_server() -> Path:
     """Return the path of the nats-server program: that of the wheel, or one in the scripts directory or on
     PATH. Raises EmbeddedNatsError if there is none."""
@@ -190,7 +194,9 @@ class EmbeddedNats:
                     raise
                 life = _Life(f"is not back ({error})", None)
             if life.ready_seconds is None and not announced:
-                raise EmbeddedNatsError(self._explain(life))
+                # It reports errors of its configuration under its name, before it starts its log.
+                rejected = any(line.startswith("nats-server: ") for line in self._tail)
+                raise (EmbeddedNatsConfigError if rejected else EmbeddedNatsError)(self._explain(life))
             announced = True
             if life.ready_seconds is not None and life.ready_seconds >= _STABLE_SECONDS:
                 pause = _BACKOFF_FIRST_SECONDS

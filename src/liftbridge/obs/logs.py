@@ -101,14 +101,19 @@ class _OurHandler(_Handler):
 
     def __init__(self, stream: TextIO) -> None:
         super().__init__(stream)
-        self._prioritized = _is_journal(stream)
+        self._prioritized = is_journal(stream)
 
     def format(self, record: logging.LogRecord) -> str:
         line = super().format(record)
-        return f"<{_PRIORITIES.get(record.levelno, 6)}>{line}" if self._prioritized else line
+        return journal_prefix(record.levelno) + line if self._prioritized else line
 
 
-def _is_journal(stream: TextIO) -> bool:
+def journal_prefix(level: int) -> str:
+    """Return the start of a line that gives it the priority of a logging level in the journal."""
+    return f"<{_PRIORITIES.get(level, 6)}>"
+
+
+def is_journal(stream: TextIO) -> bool:
     """Whether the journal of systemd reads a stream: it names device and inode in the environment."""
     named = os.environ.get("JOURNAL_STREAM")
     if not named:

@@ -22,7 +22,7 @@ from liftbridge.broker.authz import Audit, Authorizer, AuthzFileError, TokenClie
 from liftbridge.broker.config import Config, ConfigError
 from liftbridge.broker.config.certificates import Certificates
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
-from liftbridge.broker.parts import Part, ServerProblem, ServerStartError
+from liftbridge.broker.parts import Part, ServerProblem
 from liftbridge.exposition import Families
 from liftbridge.file_watch import FileWatch
 from liftbridge.tokens import TokenFileError
@@ -58,7 +58,7 @@ class Access(Part):
         self._asked = trio.Event()
 
     async def read(self) -> None:
-        """Read all files. Raises ConfigError, ServerStartError."""
+        """Read all files. Raises ConfigError."""
         self.server_tls = server_ssl_context(self._config.tls)
         self.authorizer = _authorizer(self._config)
         self.peer_tls = peer_ssl_context(self._config.tls, self._config.clustering)
@@ -163,7 +163,7 @@ def _authorizer(config: Config) -> Authorizer | None:
             tokens=None if file is None else TokenClients(file),
         )
     except (AuthzFileError, TokenFileError) as error:
-        raise ServerStartError(f"authorization cannot be switched on: {error}") from None
+        raise ConfigError(f"authorization cannot be switched on: {error}") from None
 
 
 def _certificate_files(config: Config) -> list[Path]:
