@@ -13,15 +13,19 @@ RUN python3 -m venv /opt/liftbridge \
  && /opt/liftbridge/bin/pip install --no-cache-dir '/source[s3]' \
  && /opt/liftbridge/bin/pip uninstall --yes --quiet pip \
  && python3 -m compileall -q /opt/liftbridge/lib
+COPY deploy/container/healthcheck.py /opt/liftbridge/
+RUN chmod 644 /opt/liftbridge/healthcheck.py
 
 FROM ${PYTHON}
 RUN groupadd --gid 10001 liftbridge \
  && useradd --uid 10001 --gid liftbridge --no-create-home --home-dir /var/lib/liftbridge liftbridge \
  && install --directory --mode 700 --owner liftbridge --group liftbridge /var/lib/liftbridge
 COPY --from=build /opt/liftbridge /opt/liftbridge
+# A configuration file overrides the two defaults.
 ENV PATH=/opt/liftbridge/bin:$PATH \
-    LIFTBRIDGE_DATA_DIR=/var/lib/liftbridge/data \
-    LIFTBRIDGE_HTTP_LISTEN=:9300
+    LIFTBRIDGE_DEFAULT_DATA_DIR=/var/lib/liftbridge/data \
+    LIFTBRIDGE_DEFAULT_HTTP_LISTEN=:9300 \
+    LIFTBRIDGE_READY_URL_FILE=/dev/shm/liftbridge-ready-url
 # By number, so that Kubernetes can see that it is not root.
 USER 10001:10001
 VOLUME /var/lib/liftbridge
@@ -30,5 +34,5 @@ EXPOSE 9292 9300
 STOPSIGNAL SIGTERM
 # Healthy means that it serves clients.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s \
-  CMD ["python3", "-Ic", "from http.client import HTTPConnection as C; c = C('127.0.0.1', 9300, timeout=4); c.request('GET', '/readyz'); raise SystemExit(c.getresponse().status != 200)"]
+  CMD ["python3", "-I", "/opt/liftbridge/healthcheck.py"]
 ENTRYPOINT ["liftbridge"]

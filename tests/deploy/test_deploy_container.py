@@ -1,11 +1,17 @@
-"""The compose files and the Dockerfile, as far as they can be checked without a container engine."""
+"""The compose files and the Dockerfile, and how a server uses the variables of the image.
+
+test_deploy_image.py builds and runs the image.
+"""
 
 import re
+import subprocess
+import sys
 from pathlib import PurePosixPath
 
 import pytest
 import yaml
 from deploy_tools import DEPLOY
+from harness import Server
 
 from liftbridge.broker.config import load
 
@@ -46,3 +52,73 @@ def test_the_image_has_what_the_build_needs():
     for name in copied:
         assert f"!{name}" in ignore
         assert (DEPLOY.parent / name).exists()
+
+
+@pytest.fixture
+def load_in_image(tmp_path):
+    """Load the text of a file with the variables of the image, whose data directory is `tmp_path/image`."""
+
+    def loads(text, flags=(), **variables):
+        (tmp_path / "liftbridge.yaml").write_text(text)
+        moved = {"LIFTBRIDGE_DEFAULT_DATA_DIR": str(tmp_path / "image")}
+        return load(str(tmp_path / "liftbridge.yaml"), dict(flags), image_environment() | moved | variables)
+
+    return loads
+
+
+@pytest.mark.parametrize("text", ["", "data.dir:\nhttp.listen:", "data.dir: ''\nhttp.listen: ''"])
+def test_the_defaults_of_the_image_apply_to_keys_without_a_value(load_in_image, tmp_path, text):
+    (tmp_path / "image" / "metadata").mkdir(parents=True)
+    config = load_in_image(text)
+    assert (config.data_dir, config.http.listen.port, config.warnings) == (tmp_path / "image", 9300, ())
+
+
+def test_the_file_overrides_the_image_and_a_variable_overrides_the_file(load_in_image):
+    text = "data.dir: /volume\nhttp.listen: :1"
+    config = load_in_image(text)
+    assert (str(config.data_dir), config.http.listen.port, config.warnings) == ("/volume", 1, ())
+    config = load_in_image(text, LIFTBRIDGE_DATA_DIR="/other", LIFTBRIDGE_HTTP_LISTEN=":2")
+    assert (str(config.data_dir), config.http.listen.port, config.warnings) == ("/other", 2, ())
+
+
+def test_data_in_the_directory_of_the_image_is_used_until_it_is_moved(load_in_image, tmp_path):
+    image, volume = tmp_path / "image", tmp_path / "volume"
+    (image / "metadata").mkdir(parents=True)
+    (volume / "lost+found").mkdir(parents=True)
+    config = load_in_image(f"data.dir: {volume}")
+    assert config.data_dir == image
+    assert f"move the contents of {image} to {volume}" in config.warnings[0]
+    (image / "metadata").rename(volume / "metadata")
+    config = load_in_image(f"data.dir: {volume}")
+    assert (config.data_dir, config.warnings) == (volume, ())
+
+
+def test_unused_data_in_the_directory_of_the_image_is_reported(load_in_image, tmp_path):
+    image, volume, empty = tmp_path / "image", tmp_path / "volume", tmp_path / "empty"
+    for directory in (image, volume):
+        (directory / "metadata").mkdir(parents=True)
+    for config, used in (
+        (load_in_image(f"data.dir: {volume}"), volume),
+        (load_in_image("", LIFTBRIDGE_DATA_DIR=str(empty)), empty),
+        (load_in_image("", {"data.dir": empty}), empty),
+    ):
+        assert config.data_dir == used
+        assert f"{image}, the default directory of the image, contains data" in config.warnings[0]
+    config = load_in_image(f"data.dir: {volume}", LIFTBRIDGE_DATA_DIR=f"{volume}/../image")
+    assert (config.data_dir.resolve(), config.warnings) == (image, ())
+
+
+def test_the_health_check_finds_the_endpoint_of_the_server(tmp_path):
+    environment = {
+        "LIFTBRIDGE_READY_URL_FILE": str(tmp_path / "url"),
+        "LIFTBRIDGE_HTTP_LISTEN": "127.0.0.1:0",
+    }
+
+    def check():
+        command = [sys.executable, "-I", CONTAINER / "healthcheck.py"]
+        return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+    assert "does not serve clients" in check().stderr
+    with Server(tmp_path / "server", environment=environment):
+        assert check().returncode == 0
+    assert check().returncode == 1

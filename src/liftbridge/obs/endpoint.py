@@ -38,13 +38,17 @@ Answer = tuple[int, str, bytes]  # status, content type, body
 class Endpoint:
     """Serves the metrics and the health of a server. `broker.app.Server` takes it as observer.
 
+    Arguments:
+        url_file: a file that gets the URL of `/readyz`, for the health check of a container.
+
     Attributes:
         address: its address while it runs.
         pages: the functions that answer requests, by path.
     """
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Parts, url_file: str | None = None) -> None:
         self._parts = parts
+        self._url_file = url_file
         self._loop = Stalls()
         self._connections = 0
         self._access = EndpointAccess(parts)
@@ -65,10 +69,21 @@ class Endpoint:
             if listeners:
                 self.address = listeners[0].socket.getsockname()[:2]
                 logger.info("metrics and health at %s://%s:%d", self._access.scheme, *self.address)
+                if self._url_file:
+                    await self._write_url(trio.Path(self._url_file))
                 nursery.start_soon(trio.serve_listeners, self._serve, listeners)
                 nursery.start_soon(self._loop.run)
             task_status.started()
             await trio.sleep_forever()
+
+    async def _write_url(self, file: trio.Path) -> None:
+        host, port = self.address
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        try:
+            await file.write_text(f"{self._access.scheme}://{address}/readyz\n")
+        except OSError as error:
+            logger.warning("health checks will fail, because %s cannot be written: %s", file, error.strerror)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         """Answer the requests of a connection. A protocol error ends it."""

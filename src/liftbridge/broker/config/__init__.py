@@ -3,6 +3,7 @@
 - `keys.py` declares every key, with its type and default.
 - `values.py` parses the types of values.
 - `sources.py` reads the YAML file, the environment and the command line.
+- `image_defaults.py` adds the defaults of a container image.
 - `partition_settings.py` merges the settings of a stream with those of the server.
 - `tls.py` loads certificates, and `certificates.py` watches their dates.
 """

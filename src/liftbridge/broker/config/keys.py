@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from liftbridge.broker.config import sources, values
+from liftbridge.broker.config.image_defaults import apply_image_defaults
 from liftbridge.broker.config.secret_files import with_secrets
 from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ConfigError, Kind, ListenAddress, Setting
 from liftbridge.broker.config.written_values import SECRETS, separate_ports
@@ -376,13 +377,14 @@ def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, st
     Raises:
         ConfigError: an unreadable file, an unknown key, an invalid value or an unsupported feature.
     """
-    settings = sources.from_file(path) if path is not None else {}
-    sources.check_keys(settings, _KEYS)
+    from_file = sources.from_file(path) if path is not None else {}
+    sources.check_keys(from_file, _KEYS)
     from_environment, ignored = sources.from_environment(environ, _KEYS)
-    settings = with_secrets(settings)
+    settings = with_secrets(from_file)
     settings.update(with_secrets(from_environment))
     settings.update(with_secrets(sources.from_flags(flags)))
     sources.check_keys(settings, _KEYS)
+    ignored += apply_image_defaults(settings, from_file, environ)
     given = {key: setting for key, setting in settings.items() if setting.value is not None}
     two_ports = separate_ports(given)
     config = _complete(_build(given), given)

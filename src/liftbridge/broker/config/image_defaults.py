@@ -1,0 +1,63 @@
+"""Applies the defaults of a container image, which every other source overrides.
+
+An image can pass settings only in environment variables, and those override the configuration file. It
+therefore uses variables of their own: `LIFTBRIDGE_DEFAULT_DATA_DIR` and `LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
+
+Invariant: data in the image's directory is never left behind without a warning. Images before 0.4.0 stored it
+there whatever the file said, so a server that would otherwise start empty continues to use it.
+
+Tests: tests/deploy/test_deploy_container.py.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from liftbridge.broker.config import sources
+from liftbridge.broker.config.values import Setting
+
+DATA_DIR = "data.dir"
+KEYS = (DATA_DIR, "http.listen")
+
+
+def apply_image_defaults(
+    settings: dict[str, Setting], from_file: Mapping[str, Setting], environ: Mapping[str, str]
+) -> list[str]:
+    """Add the defaults for keys that have no value in `settings`, and return warnings. Raises ConfigError.
+
+    Args:
+        settings: the settings of all other sources.
+        from_file: those of the configuration file alone.
+    """
+    found, _ = sources.from_environment(environ, [f"default.{key}" for key in KEYS])
+    defaults = {key.removeprefix("default."): setting for key, setting in found.items()}
+    for key, default in defaults.items():
+        if key not in settings or not settings[key].value:
+            settings[key] = default
+    if DATA_DIR not in defaults:
+        return []
+    default, chosen = defaults[DATA_DIR], settings[DATA_DIR]
+    if not _has_data(default) or (_has_data(chosen) and _same_directory(default, chosen)):
+        return []
+    if chosen == from_file.get(DATA_DIR) and not _has_data(chosen):
+        settings[DATA_DIR] = default
+        return [
+            f"data.dir: {chosen.value} ({chosen.origin}) is not used yet, because the data of this server is "
+            f"in {default.value}, the default directory of the image. Stop the server and move the contents "
+            f"of {default.value} to {chosen.value} before you remove this container or its volumes"
+        ]
+    return [
+        f"{default.value}, the default directory of the image, contains data that is not used, because "
+        f"data.dir is {chosen.value} ({chosen.origin}). To use that data, set LIFTBRIDGE_DATA_DIR="
+        f"{default.value}; otherwise delete it"
+    ]
+
+
+def _has_data(directory: Setting) -> bool:
+    # Unlike Path.is_dir, this raises nothing. The server reports an unusable directory when it opens it.
+    return any(os.path.isdir(f"{directory.value}/{name}") for name in ("metadata", "streams"))  # noqa: PTH112
+
+
+def _same_directory(one: Setting, other: Setting) -> bool:
+    return os.path.samefile(str(one.value), str(other.value))  # noqa: PTH121
