@@ -1,6 +1,16 @@
 # The configuration of the liftbridge service. After a change: systemctl restart liftbridge
 # Certificates, tokens and the authorization policy are read again by: systemctl reload liftbridge
 # All keys: /usr/share/doc/liftbridge/configuration.md
+#
+# The first start creates a cluster, unless the server finds one through NATS. To add this machine to a cluster:
+#  1. On every machine, set `listen: :9292` and `host`, and restart the servers that are running.
+#  2. Here, replace the two lines `nats.embedded` with `nats.servers`, which names the NATS servers of the cluster. If
+#     that is the one beside another liftbridge, open it to this machine in nats-server.conf there.
+#  3. Copy /etc/liftbridge/cluster-secret from a machine of the cluster over the file here.
+#  4. Remove `clustering.raft.bootstrap.seed` here, and set `clustering.server.id`.
+#  5. If this server has run before, it has a cluster of its own. Set that aside, with all its streams:
+#     systemctl stop liftbridge && mv /var/lib/liftbridge /var/lib/liftbridge.old
+#  6. systemctl start liftbridge
 
 # Where streams are stored. Elsewhere, the service needs ReadWritePaths= (systemctl edit liftbridge).
 data.dir: /var/lib/liftbridge
@@ -21,11 +31,11 @@ nats.embedded.config: /etc/liftbridge/nats-server.conf
 #nats.user: liftbridge-default-server
 #nats.password.file: /etc/liftbridge/nats-password
 
-# One server begins the cluster. A server that finds a cluster joins it.
+# Create a cluster at the first start if there is none. Without this line, the server waits until it finds one.
 clustering.raft.bootstrap.seed: true
-# The name of this server, unique in its cluster.
+# The name of this server, unique in its cluster. It cannot be changed after the first start.
 #clustering.server.id: logs-1
-# By this secret the servers of a cluster know each other. The installation has made one: copy it to the others.
+# The servers of a cluster authenticate each other with this secret. The installation has generated one.
 clustering.secret.file: /etc/liftbridge/cluster-secret
 #clustering.min.insync.replicas: 2
 
