@@ -36,7 +36,7 @@ help:
 	@echo "make bench-check  what a message costs the server, against benchmarks/baseline.json or AGAINST=COMMIT"
 	@echo "make bench-baseline  write that file anew"
 	@echo "make wheel   build sdist and wheel into dist, try the wheel in a clean environment"
-	@echo "make test-deploy  test the files in deploy/ with helm and other tools, which it installs with Go"
+	@echo "make test-deploy  test deploy/: the package under systemd, the image, the chart (docs/deployment.md)"
 	@echo "make clean   remove everything that was made, .venv too; ./data stays"
 
 run: build
@@ -163,8 +163,8 @@ wheel: $(VENV)/.check
 # Without them, tests/deploy skips what needs them. Prometheus comes from `apt install prometheus`.
 deploy-tools: $(VENV)/.test
 	$(PIP) install --quiet --group deploy
-	GOBIN="$(CURDIR)/$(BIN)" go install helm.sh/helm/v3/cmd/helm@v3.21.4
-	GOBIN="$(CURDIR)/$(BIN)" go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+	$(WITH_PATH) command -v helm || GOBIN="$(CURDIR)/$(BIN)" go install helm.sh/helm/v3/cmd/helm@v3.21.4
+	$(WITH_PATH) command -v actionlint || GOBIN="$(CURDIR)/$(BIN)" go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 
 test-deploy: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-deploy: deploy-tools

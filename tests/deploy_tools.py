@@ -1,5 +1,6 @@
 """Programs that tests of `deploy/` need. Users may lack them, so their tests are skipped with the reason."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,15 @@ FROM = {
     "promtool": "apt install prometheus",
     "prometheus": "apt install prometheus",
     "systemd-analyze": "apt install systemd",
+    "debootstrap": "apt install debootstrap",
+    "systemd-nspawn": "apt install systemd-container",
+    "buildah": "apt install buildah",
+    "ip": "apt install iproute2",
 }
+LONG_TESTS = "LIFTBRIDGE_TEST_LONG_SCENARIOS"
+long_test = pytest.mark.skipif(
+    not os.environ.get(LONG_TESTS), reason="it takes minutes: `make test-deploy` runs it"
+)
 
 
 def program(name):
@@ -25,6 +34,14 @@ def program(name):
     if found is None:
         pytest.skip(f"{name} is not installed: {FROM[name]}")
     return found
+
+
+def require_root(*programs):
+    """Skip the test unless it runs as root and has these programs."""
+    if os.geteuid() != 0:
+        pytest.skip("it needs root")
+    for name in programs:
+        program(name)
 
 
 def run(name, *arguments, **options):

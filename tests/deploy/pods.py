@@ -120,7 +120,7 @@ class Kubernetes:
         file.write_text(yaml.safe_dump(values))
         text = subprocess.run(
             [
-                PROGRAMS / "helm",
+                shutil.which("helm", path=f"{PROGRAMS}:{os.environ['PATH']}"),
                 "template",
                 RELEASE,
                 CHART,
@@ -326,7 +326,7 @@ class Pod:
                 stdout=log,
                 stderr=log,
             )
-        self.main = int(self._until(lambda: _children(self.process.pid), "no process")[0])
+        self.main = int(self._until(lambda: children(self.process.pid), "no process")[0])
         own = os.readlink("/proc/self/ns/net")
         self._until(lambda: os.readlink(f"/proc/{self.main}/ns/net") != own, "no network")
         outside = f"veth{self.directory.name.rpartition('.')[2]}"
@@ -457,7 +457,7 @@ class Pod:
             }
 
 
-def _children(pid):
+def children(pid):
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return []

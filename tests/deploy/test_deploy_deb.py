@@ -1,4 +1,4 @@
-"""The files of the Debian package. deploy/deb/test installs the package itself."""
+"""The files of the Debian package. test_deploy_systemd.py installs the package itself."""
 
 import re
 import subprocess

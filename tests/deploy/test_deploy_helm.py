@@ -5,7 +5,6 @@ import json
 import re
 import subprocess
 from base64 import b64encode
-from importlib.metadata import version
 
 import pytest
 import yaml
@@ -13,6 +12,7 @@ from calls import until
 from deploy_tools import DEPLOY, program, run
 from kubernetes_api import kubernetes_api
 
+from liftbridge import __version__
 from liftbridge.broker.config import load
 from liftbridge.nats.embedded import find_nats_server
 
@@ -93,7 +93,7 @@ def rendered(request, tmp_path):
 
 def test_the_versions_are_those_of_the_package():
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    assert chart["appVersion"] == chart["version"] == version("liftbridge")
+    assert chart["appVersion"] == chart["version"] == __version__
     assert "dependencies" not in chart
 
 

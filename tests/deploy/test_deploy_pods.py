@@ -3,22 +3,17 @@
 The long scenarios start many servers. `make test-deploy` runs them, `make test` only the short one.
 """
 
-import os
-
 import pods
 import pytest
-from deploy_tools import program
+from deploy_tools import long_test, program
 
 SHORT = "clients_outside"
 LONG = ("one_three_one_three", "upgrade_with_everything_protected")
-WANTED = "LIFTBRIDGE_TEST_LONG_SCENARIOS"
 
 
 @pytest.mark.timeout(pods.SCENARIO_SECONDS + 60)
-@pytest.mark.parametrize("scenario", [SHORT, *LONG])
+@pytest.mark.parametrize("scenario", [SHORT, *(pytest.param(name, marks=long_test) for name in LONG)])
 def test_pods(scenario):
-    if scenario in LONG and not os.environ.get(WANTED):
-        pytest.skip(f"it takes minutes: `make test-deploy` or {WANTED}=1 runs it")
     program("helm")
     if reason := pods.missing():
         pytest.skip(reason)
