@@ -73,7 +73,7 @@ def csv_of(values, separator=","):
 
 @pytest.mark.parametrize("separator", ",;")
 def test_csv_has_no_formula_and_loses_no_byte(separator):
-    parts = [*(each.encode() for each in "=+-@\"'\t\r\n; a1ü\uff1d\0"), b"\xfb", b"SUM(1)"]
+    parts = [*(each.encode() for each in "=+-@\"'\t\r\n;, a1ü\uff1d\0"), b"\xfb", b"SUM(1)"]
     chance = random.Random(2)
     values = [b"".join(chance.choices(parts, k=chance.randrange(6))) for _ in range(3000)]
     text, _ = csv_of(values, separator)
@@ -83,7 +83,7 @@ def test_csv_has_no_formula_and_loses_no_byte(separator):
         assert (base64.b64decode(exact.removeprefix("base64:")) if exact else row["value"].encode()) == value
         header = json.loads(row["headers"])["h"]
         assert (header.encode() if isinstance(header, str) else base64.b64decode(header["base64"])) == value
-    for expected in {separator, ";", "\t"}:
+    for expected in ",;\t":
         for row in csv.reader(io.StringIO(text, newline=""), delimiter=expected):
             assert not [cell for cell in row if re.match(r"[=+@\uff1d]|-(?!\d)| +=", cell)]
 

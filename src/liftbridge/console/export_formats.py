@@ -6,7 +6,7 @@ CSV follows RFC 4180. It is UTF-8 with a byte order mark, without which Excel as
 
 Invariants of CSV:
 - No cell begins a formula. That also holds where a spreadsheet expects another separator, and therefore cuts
-  a cell at a semicolon, a tab or a line break.
+  a cell at a comma, a semicolon, a tab or a line break. Quotes protect only the separator of the file.
 - No byte of a key, value or header is lost. Where a cell differs from the bytes, a further column has them.
 
 Tests: tests/console/test_console_export.py.
@@ -42,7 +42,12 @@ COLUMNS = (
 _EXCEL_CELL = 32_767  # characters
 # Spreadsheets for East Asian languages also take the signs of full width.
 _SIGNS = r"[=+\-@\uff1d\uff0b\uff0d\uff20]"
-_FORMULA = re.compile(rf'\A(?=\s*{_SIGNS})|(?<=[;\t\r\n])(?=[ "]*[=\uff1d]|"*{_SIGNS})')
+# Where a formula would begin, by the separator of the file.
+_FORMULAS = {
+    separator: re.compile(rf'\A(?=\s*{_SIGNS})|(?<=[{cuts}\t\r\n])(?=[ "]*[=\uff1d]|"*{_SIGNS})')
+    for separator, cuts in ((",", ";"), (";", ";,"))
+}
+_SIGN_AFTER_COMMA = re.compile(rf'(,[ "]*)({_SIGNS})')
 _NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?")
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
@@ -77,6 +82,7 @@ class Csv:
     """A row of headings, and one for each message."""
 
     def __init__(self, separator: str) -> None:
+        self._separator = separator
         self._text = io.StringIO()
         self._writer = csv.writer(self._text, delimiter=separator)
         self._changed = self._long = 0
@@ -85,24 +91,39 @@ class Csv:
         return "\ufeff" + self._line(COLUMNS)
 
     def row(self, message: Message) -> str:
-        (key, key_bytes), (value, value_bytes) = _cells(message.key), _cells(message.value)
+        (key, key_bytes), (value, value_bytes) = self._cells(message.key), self._cells(message.value)
         headers = message_document(message._replace(key=b"", value=b"")).get("headers")
-        # Within the texts of JSON, an escape is the same character to programs and no separator to others.
-        written = json.dumps(headers, ensure_ascii=False).replace(";", "\\u003b") if headers else ""
-        place = inert(message.stream), str(message.partition), str(message.offset)
+        place = inert(message.stream, self._separator), str(message.partition), str(message.offset)
         cells = (
             *place,
             time_as_text(message.timestamp),
-            inert(message.subject),
+            inert(message.subject, self._separator),
             key,
             value,
-            written,
+            self._json(headers) if headers else "",
             key_bytes,
             value_bytes,
         )
         self._changed += bool(key_bytes or value_bytes)
         self._long += max(map(len, cells)) > _EXCEL_CELL
         return self._line(cells)
+
+    def _cells(self, data: bytes) -> tuple[str, str]:
+        """Return bytes as text, empty if they are none. Also return base64 unless the text is exact."""
+        try:
+            text = data.decode()
+        except UnicodeDecodeError:
+            text = ""
+        shown = "" if _CONTROL.search(text) else inert(text, self._separator)
+        # Base64 may begin with a plus sign, or look like a number.
+        return shown, "" if shown.encode() == data else f"base64:{base64.b64encode(data).decode()}"
+
+    def _json(self, headers: object) -> str:
+        """In a JSON string, an escape is the same character to programs, and harmless in a spreadsheet."""
+        text = json.dumps(headers, ensure_ascii=False).replace(";", "\\u003b")
+        if self._separator == ",":
+            return text
+        return _SIGN_AFTER_COMMA.sub(lambda found: f"{found[1]}\\u{ord(found[2]):04x}", text)
 
     def _line(self, cells: Sequence[str]) -> str:
         self._text.seek(0)
@@ -133,17 +154,6 @@ FORMATS: dict[str, Callable[[], Format]] = {
 """By the name in the URL."""
 
 
-def _cells(data: bytes) -> tuple[str, str]:
-    """Return bytes as text, empty if they are none. Return their base64, too, unless the text is exact."""
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        text = ""
-    shown = "" if _CONTROL.search(text) else inert(text)
-    # Base64 may begin with a plus sign, or look like a number.
-    return shown, "" if shown.encode() == data else f"base64:{base64.b64encode(data).decode()}"
-
-
-def inert(text: str) -> str:
+def inert(text: str, separator: str = ",") -> str:
     """Put an apostrophe in front of what would be a formula. A negative number is none."""
-    return text if _NUMBER.fullmatch(text) else _FORMULA.sub("'", text)
+    return text if _NUMBER.fullmatch(text) else _FORMULAS[separator].sub("'", text)
