@@ -34,6 +34,7 @@ class Rows:
     full: Final[bool]
     no_objects: Final[tuple[int, int, int]]
     other_fields: Final[tuple[int, int, int]]
+    untyped: Final[tuple[int, int, int]]
     def __init__(
         self, columns: Sequence[Column], only: FilterRules | None = None, batch_bytes: int = ...
     ) -> None: ...

@@ -34,7 +34,7 @@ cdef extern from "native/table_rows.h" nogil:
 
     ctypedef enum column_kind:
         KIND_BOOL, KIND_INT32, KIND_INT, KIND_UINT, KIND_FLOAT, KIND_TIME, KIND_BYTES, KIND_TEXT, KIND_BASE64
-        KIND_JSON, KIND_LIST, KIND_MAP, KIND_STRUCT, KIND_SKIPPED
+        KIND_JSON, KIND_LIST, KIND_MAP, KIND_STRUCT, KIND_NUMBER, KIND_UNKNOWN, KIND_SKIPPED
 
     ctypedef struct slice_t "slice":
         const uint8_t* at
@@ -78,7 +78,7 @@ cdef extern from "native/table_rows.h" nogil:
         int32_t partition
         int64_t offset
         buffer_t headers, scratch
-        tally no_objects, other_fields
+        tally no_objects, other_fields, untyped
 
     struct ArrowSchema:
         pass
@@ -109,8 +109,9 @@ _KINDS = {
     "bool": KIND_BOOL, "int32": KIND_INT32, "int": KIND_INT, "uint": KIND_UINT, "float": KIND_FLOAT,
     "datetime": KIND_TIME, "bytes": KIND_BYTES, "text": KIND_TEXT, "base64": KIND_BASE64, "json": KIND_JSON,
     "list": KIND_LIST, "map": KIND_MAP, "struct": KIND_STRUCT, "skipped": KIND_SKIPPED,
+    "number": KIND_NUMBER, "unknown": KIND_UNKNOWN,
 }
-_OF_JSON = ("bool", "int", "uint", "float", "datetime", "text", "json", "list", "struct")
+_OF_JSON = ("bool", "int", "uint", "float", "number", "datetime", "text", "json", "unknown", "list", "struct")
 # What a column can show, and the kinds that it may have for that.
 _SOURCES = {
     "partition": (FROM_PARTITION, ("int32",)),
@@ -275,6 +276,11 @@ cdef class Rows:
     def other_fields(self):
         """The same three numbers for fields of JSON that no column shows."""
         return _counted(self.table.other_fields)
+
+    @property
+    def untyped(self):
+        """The same three numbers for values in columns of the kind "unknown"."""
+        return _counted(self.table.untyped)
 
 
 include "native/table_span.pxi"

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import json
 
 import pyarrow as pa
 import pytest
@@ -58,10 +59,67 @@ def test_csv_tells_of_bytes_that_are_no_text(shared, client):
     client.create_stream(name := fresh())
     publish(client, name, [Outgoing(b"\xff", b"k"), b'a,"b"\n'])
     command = "table", name, "--to", "-", "--format", "csv", "--column", "key", "--column", "value"
-    done = cli(shared, *command)
+    refused = cli(shared, *command, status=1)
+    assert "offset 0 of partition 0" in refused.err and "--value-as base64" in refused.err
+    assert csv_rows(refused.out)[1:] == []
+    done = cli(shared, *command, "--allow-nulls")
     assert csv_rows(done.out)[1:] == [["k", ""], ["", 'a,"b"\n']]
     assert done.err.startswith("liftbridge: ") and "do not fit column 'value'" in done.err
     assert csv_rows(cli(shared, *command, "--value-as", "base64").out)[1] == ["k", "/w=="]
+
+
+@pytest.fixture(scope="module")
+def changing(shared, client, tmp_path_factory):
+    """A stream whose first 1,000 rows suggest too narrow types, and its backup."""
+    first = {"price": 20, "id": 1, "zip": 1, "at": {"x": 1}}
+    # Only the fraction of `id` shows that the large integer, many pieces earlier, needs another type.
+    later = [first | {"id": 2**53 + 1}, *[first | {"at": {"x": 1, "pad": "." * 4000}}] * 600]
+    last = {"price": 19.5, "id": 0.5, "zip": "A1", "at": {"x": 1.5}, "code": "new"}
+    client.create_stream(name := fresh())
+    publish(client, name, [json.dumps(each).encode() for each in [*[first] * 1000, *later, last]])
+    backup = str(tmp_path_factory.mktemp("changing") / "backup")
+    cli(shared, "backup", name, "-o", backup)
+    return name, backup
+
+
+@pytest.mark.parametrize(
+    ("file", "load", "from_backup"),
+    [("a.parquet", parquet.read_table, False), ("a.arrow", feather.read_table, True)],
+)
+def test_later_rows_widen_the_types(shared, changing, tmp_path, file, load, from_backup):
+    (name, backup), path = changing, tmp_path / file
+    source = ["--source", backup] * from_backup
+    (result,) = cli(shared, "table", name, "--value-as=json", f"--to={path}", "--json", *source).documents
+    assert (result["rows"], result["misfits"], list(tmp_path.iterdir())) == (1602, {}, [path])
+    found = load(path).select(["price", "id", "zip", "at", "code"]).to_pylist()
+    assert (found[1000]["id"], found[1000]["price"]) == (str(2**53 + 1), 20)
+    assert list(found[-1].values()) == [19.5, "0.5", '"A1"', {"x": 1.5, "pad": None}, "new"]
+
+
+def test_pipe_gets_the_wide_types_at_once(shared, changing):
+    done = cli(shared, "table", changing[0], "--value-as=json", "--to=-", "--format=csv", "--column=price")
+    assert (done.out.split(), done.err) == (['"price"', *["20"] * 1601, "19.5"], "")
+
+
+def test_value_that_does_not_fit_the_schema_is_an_error(shared, changing, tmp_path):
+    path = tmp_path / "a.csv"
+    command = "table", changing[0], '--schema={"price": "int"}', f"--to={path}"
+    error = cli(shared, *command, status=1).err
+    assert all(
+        each in error for each in ("'price'", "offset 1601 of partition 0", "--schema", "--allow-nulls")
+    )
+    assert list(tmp_path.iterdir()) == []
+    (result,) = cli(shared, *command, "--allow-nulls", "--json").documents
+    assert result["misfits"] == {"price": 1}
+
+
+def test_message_that_is_no_object_is_an_error_unless_its_bytes_are_written(shared, client, tmp_path):
+    client.create_stream(name := fresh())
+    publish(client, name, [b'{"a": 1}', b"oops"])
+    command = "table", name, "--value-as=json", f"--to={tmp_path / 'a.parquet'}"
+    assert "offset 1 of partition 0 is no JSON object" in cli(shared, *command, status=1).err
+    assert list(tmp_path.iterdir()) == []
+    cli(shared, *command, "--column=a", "--column=raw_value")
 
 
 def test_backup_needs_no_server(shared, shop, tmp_path):

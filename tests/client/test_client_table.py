@@ -196,9 +196,27 @@ def test_types_come_from_the_first_thousand_rows_and_misfits_are_counted(client,
         assert read(table)["n"].to_pylist() == [1] * 1000 + [None, None, None, 2]
     assert table.misfits == {"n": 1, "at.x": 1, "(no JSON object)": 1, "(other fields)": 1}
     assert len(caplog.records) == 4
-    assert (
-        "column 'n' are null; choose another type for it (1 in all, such as at offset 1000 of" in caplog.text
-    )
+    assert "column 'n' are null (1 in all, such as at offset 1000 of partition 0)" in caplog.text
+    assert """schema={"n": "int", "at": {"x": "int"}}""" in caplog.text
+    assert (table.widen(), table.widen()) == (True, False)
+    assert read(table)["n"].to_pylist()[-4:] == [1.5, None, None, 2]
+    assert table.misfits == {"(no JSON object)": 1}
+
+
+def test_column_without_a_value_in_the_first_rows_has_plain_values(client, monkeypatch):
+    late = b'{"code": "A\\u00e4", "off": 5, "tags": ["x"], "new": true}'
+    name = stream_of(client, [b'{"code": null, "off": null, "tags": []}'] * 1000 + [late])
+    chosen = ["code", "off", "tags"]
+    assert polars.DataFrame(client.table(name, value="json", columns=chosen)).row(-1) == ("Aä", 5, ["x"])
+    assert polars.DataFrame(client.table(name, value="json", columns=["new"])).row(-1) == (True,)
+    monkeypatch.setattr("liftbridge.client.table.Table._read_ahead", lambda *_: False)  # it is further away
+    assert polars.DataFrame(client.table(name, value="json", columns=chosen)).row(-1) == ("Aä", "5", ["x"])
+
+
+def test_inferred_float_rounds_no_integer(client):
+    late = [b"%d" % each for each in (2**53, -(2**53) - 1, 10**17)]
+    table = client.table(stream_of(client, [b"0.5"] * 1000 + late), value="json")
+    assert (read(table)["value"].to_pylist()[-3:], table.misfits) == ([2**53, None, None], {"value": 2})
 
 
 def test_types_also_come_from_the_beginning_of_each_partition(client):

@@ -1,7 +1,9 @@
 """`liftbridge table`: writes a stream to a Parquet, Arrow or CSV file. pyarrow, an extra, does the writing.
 
-Invariant: a file gets its name when it is complete. After an error, a pipe gets no footer, so its reader does
-not take a part for the whole.
+Invariants:
+- A file gets its name when it is complete. After an error, a pipe gets no footer, so its reader does not take
+  a part for the whole.
+- No value is written as null or left out because of its type, unless `--allow-nulls` is given.
 
 Tests: tests/cli/test_cli_table.py.
 """
@@ -23,6 +25,7 @@ from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.messages import add_header_filter, headers_of
 from liftbridge.cli.output import Output, counted, plain
 from liftbridge.cli.session import Parser, add_connection, completes, ending, run
+from liftbridge.cli.table_misfits import MisfitError, MisfitPolicy
 from liftbridge.cli.values import argument, check_text, raw_bytes, start_position, stop_position, whole
 from liftbridge.private_files import replacing
 
@@ -117,6 +120,11 @@ def _add_columns(group: argparse._ArgumentGroup) -> None:
     )
     group.add_argument(
         "--column", action="append", metavar="NAME", help="only this column; may be repeated (default: all)"
+    )
+    group.add_argument(
+        "--allow-nulls",
+        action="store_true",
+        help="write null for values that do not fit their column, instead of failing",
     )
 
 
@@ -218,18 +226,17 @@ def _warnings_as_notes(output: Output) -> Iterator[None]:
 
 def _write(options: argparse.Namespace, table: Table, output: Output) -> None:
     progress = ProgressBar(100, plain(options.stream), tell=lambda done, _: output.note(f"{done} % are done"))
+    table.on_misfit = policy = MisfitPolicy(options)
     table.on_progress = lambda share: progress.update(int(100 * share))
     try:
-        with progress, _opened(options.to) as file:
-            rows = _write_rows(
-                table, _Gate(file, shown=options.to == "-" and output.terminal), options, output
-            )
+        with progress:
+            rows = _write_with_fitting_types(options, table, output)
+    except BrokenPipeError:
+        raise
     except OSError as error:
-        if table.error is not None:  # pyarrow has only its text
-            raise table.error from None
-        if isinstance(error, BrokenPipeError):
-            raise
         raise CommandError(f"{options.to} was not written: {error.strerror or error}") from error
+    for note in policy.notes():
+        output.note(note)
     if options.to != "-":
         output.result(
             f"{counted(rows, 'row')} of stream {plain(options.stream)} written to {plain(options.to)}",
@@ -243,13 +250,51 @@ def _write(options: argparse.Namespace, table: Table, output: Output) -> None:
         )
 
 
+def _write_with_fitting_types(options: argparse.Namespace, table: Table, output: Output) -> int:
+    """The types of the first rows usually fit all, so a file is first written with them."""
+    # A pipe cannot be written twice, and in the other cases no error would show that a type is too narrow.
+    if _is_pipe(options.to) or options.allow_nulls or table.has_unknown_types:
+        _widen(table)
+    else:
+        try:
+            return _write_file(options, table, output)
+        except MisfitError as error:
+            if not (error.misfit.source in ("field", "document") and _widen(table)):
+                raise
+    return _write_file(options, table, output)
+
+
+def _widen(table: Table) -> bool:
+    try:
+        return table.widen()
+    except ValueError as error:  # later rows have turned the fields into one column of JSON, or the reverse
+        raise CommandError(f"with all rows, {error}; or give the columns with --schema") from error
+
+
+def _write_file(options: argparse.Namespace, table: Table, output: Output) -> int:
+    table.error = None
+    try:
+        with _opened(options.to) as file:
+            gate = _Gate(file, shown=options.to == "-" and output.terminal)
+            return _write_rows(table, gate, options, output)
+    except OSError:
+        if table.error is not None:  # pyarrow has only its text
+            raise table.error from None
+        raise
+
+
+def _is_pipe(name: str) -> bool:
+    """Whether the output is a pipe or a device, which a new file must not replace."""
+    return name == "-" or (Path(name).exists() and not Path(name).is_file())
+
+
 @contextmanager
 def _opened(name: str) -> Iterator[BinaryIO]:
     path = Path(name)
     if name == "-":
         with os.fdopen(os.dup(1), "wb") as file:
             yield file
-    elif path.exists() and not path.is_file():  # a file with its name would replace a pipe or a device
+    elif _is_pipe(name):
         with path.open("wb") as file:
             yield file
     else:

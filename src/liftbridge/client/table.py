@@ -17,17 +17,20 @@ from __future__ import annotations
 
 import atexit
 import logging
+import math
+import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Generator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Sequence
 from contextlib import closing
 from typing import NamedTuple, Protocol
 
 from liftbridge._table import FilterRules, Rows, close_streams, stream_capsule
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
-from liftbridge.client.table_columns import Column, columns_of
+from liftbridge.client.table_columns import Column, columns_of, has_unknown_types
 from liftbridge.client.table_inference import Shape
+from liftbridge.client.table_misfits import Misfit, misfits_of, python_advice
 from liftbridge.client.table_query import Query
 from liftbridge.client.values import Gap
 
@@ -35,8 +38,8 @@ SAMPLE_ROWS = 1000
 BATCH_BYTES = 8 << 20
 BATCH_SECONDS = 0.25
 """A batch ends after so long, even without rows: DuckDB notices Ctrl-C only between two batches."""
-NO_OBJECT = "(no JSON object)"
-OTHER_FIELDS = "(other fields)"
+LOOKAHEAD_BYTES = 64 << 20
+"""How far a new table reads beyond its sample, for a column whose type the sample does not reveal."""
 _PARTITION_SAMPLE_ROWS = 100
 _EXIT_SECONDS = 2.0
 
@@ -77,6 +80,8 @@ class Table:
             have noticed.
         error: why the last query that failed could not read the table. Its reader gets only the text.
         on_progress: a function of yours. While a query runs, it gets the share that is read, from 0 to 1.
+        on_misfit: a function of yours instead of the warnings. Before each batch and at the end, it gets
+            each `Misfit` so far. If it raises, the query fails.
     """
 
     def __init__(self, query: Query, source: Source, check: Callable[[], None] = lambda: None) -> None:
@@ -84,14 +89,17 @@ class Table:
         self.missing = 0
         self.error: Exception | None = None
         self.on_progress: Callable[[float], None] | None = None
+        self.on_misfit: Callable[[Misfit], None] | None = None
         self._query = query
         self._source = source
         self._lock = threading.RLock()  # the garbage collector may close a scan while another one holds it
         self._misfits: dict[str, int] = {}
-        document = query.document
-        if document is None and query.value == "json":
-            document = self._infer(check)
-        self._columns = columns_of(query.key, query.value, document, query.columns, flat=query.flat)
+        self._shape = Shape() if query.document is None and query.value == "json" else None
+        if self._shape is not None:
+            self._sample(self._shape, check)
+            if self._is_incomplete():
+                self._read_ahead(self._shape, check, LOOKAHEAD_BYTES, self._is_incomplete)
+        self._columns = self._columns_named(query.columns)
 
     @property
     def columns(self) -> list[str]:
@@ -108,6 +116,25 @@ class Table:
         with self._lock:
             return dict(self._misfits)
 
+    def widen(self) -> bool:
+        """Read all rows, and widen the inferred types of `value="json"` to fit them. This blocks.
+
+        Returns whether the columns have changed. They are for later queries; no query may run meanwhile.
+        """
+        if self._shape is None:
+            return False
+        before = self._columns
+        # A wider type may not fit the rows before it, as a float does not fit large integers.
+        while self._read_ahead(self._shape, lambda: None, math.inf, lambda: True):
+            pass
+        self._columns, self._misfits = self._columns_named(self._query.columns), {}
+        return self._columns != before
+
+    @property
+    def has_unknown_types(self) -> bool:
+        """Whether a column is text only because no row has revealed its type so far."""
+        return has_unknown_types(self._columns)
+
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """Return a new Arrow C stream in a PyCapsule. `requested_schema` is ignored."""
         return stream_capsule(_Scan(self))
@@ -120,9 +147,24 @@ class Table:
         wanted = self._query.filter
         return Rows(columns, FilterRules(*wanted.encoded()) if wanted else None, BATCH_BYTES)
 
-    def _infer(self, check: Callable[[], None]) -> Column:
+    def _document(self) -> Column | None:
+        """The type of the JSON in values; None if they are not read as JSON."""
+        return self._query.document if self._shape is None else self._shape.column()
+
+    def _columns_named(self, names: Sequence[str] | None) -> list[Column]:
+        query = self._query
+        return columns_of(query.key, query.value, self._document(), names, flat=query.flat)
+
+    def _is_incomplete(self) -> bool:
+        """Whether further rows could reveal a column that was asked for, or its type."""
+        try:
+            return has_unknown_types(self._columns_named(self._query.columns))
+        except ValueError:
+            return True
+
+    def _sample(self, shape: Shape, check: Callable[[], None]) -> None:
         """Look at the first rows, and at some of each partition, because those often differ."""
-        shape, rows, seen, enough = Shape(), self._rows([]), Counter[int](), set[int]()
+        rows, seen, enough = self._rows([]), Counter[int](), set[int]()
         with closing(self._source.read(enough)) as pieces:
             for piece in pieces:
                 check()
@@ -135,7 +177,44 @@ class Table:
                 seen[piece.partition] += len(values)
                 if len(values) == left:
                     enough.add(piece.partition)
-        return shape.column()
+
+    def _read_ahead(
+        self, shape: Shape, check: Callable[[], None], budget: float, is_needed: Callable[[], bool]
+    ) -> bool:
+        """Add the values that do not fit their types to the shape. Returns whether a type has changed.
+
+        The C core checks each piece, so that Python parses only those with such a value.
+        """
+        document = first = shape.column()
+        columns = self._json_columns()
+        with closing(self._source.read()) as pieces:
+            for piece in pieces:
+                check()
+                if isinstance(piece, Gap):
+                    continue
+                if self.on_progress is not None:
+                    self.on_progress(piece.done)
+                if not self._fits(piece, columns):
+                    for value in self._rows([]).values(piece.frames, sys.maxsize):
+                        shape.add_document(value)
+                    document, columns = shape.column(), self._json_columns()
+                    if not is_needed():
+                        break
+                if (budget := budget - len(piece.frames)) <= 0:
+                    break
+        return document != first
+
+    def _json_columns(self) -> list[Column]:
+        return [each for each in self._columns_named(None) if each.source in ("field", "document")]
+
+    def _fits(self, piece: Piece, columns: Sequence[Column]) -> bool:
+        rest = memoryview(piece.frames)
+        while rest:
+            rows = self._rows(columns)
+            rest = rest[rows.add(piece.partition, rest) :]
+            if rows.misfits() or rows.other_fields[0] or rows.untyped[0]:
+                return False
+        return True
 
     def _note_gap(self, gap: Gap, missing: int) -> None:
         """A scan has met a gap, and lacks so many offsets in all."""
@@ -150,25 +229,25 @@ class Table:
         if self._query.on_gap is not None:
             self._query.on_gap(gap)
 
-    def _note_misfits(self, found: Mapping[str, tuple[int, int, int]]) -> None:
+    def _misfits_in(self, rows: Rows) -> list[Misfit]:
+        return misfits_of(rows, self._columns, inferred=self._shape is not None)
+
+    def _report_misfits(self, rows: Rows) -> None:
+        """A scan is about to hand over a batch."""
+        if self.on_misfit is not None:
+            for misfit in self._misfits_in(rows):
+                self.on_misfit(misfit)
+
+    def _count_misfits(self, rows: Rows) -> None:
         """A scan has ended. All scans read the same rows, so the highest count is the best one."""
-        for name, (count, partition, offset) in found.items():
+        for misfit in self._misfits_in(rows):
             with self._lock:
-                if count <= self._misfits.get(name, 0):
+                if misfit.count <= self._misfits.get(misfit.name, 0):
                     continue
-                self._misfits[name] = count
-            logger.warning(
-                "the table of stream %r: %s (%d in all, such as at offset %d of partition %d)",
-                *(self._query.stream, _misfit_text(name), count, offset, partition),
-            )
-
-
-def _misfit_text(name: str) -> str:
-    if name == NO_OBJECT:
-        return "messages that are no JSON objects have only nulls; the column raw_value shows them"
-    if name == OTHER_FIELDS:
-        return f"fields that the first {SAMPLE_ROWS:,} rows do not have are left out; name them in a schema"
-    return f"values that do not fit column {name!r} are null; choose another type for it"
+                self._misfits[misfit.name] = misfit.count
+            if self.on_misfit is None:
+                advice = python_advice(misfit, self._document())
+                logger.warning("the table of stream %r: %s; %s", self._query.stream, misfit.summary, advice)
 
 
 class _Scan:
@@ -207,13 +286,14 @@ class _Scan:
                     while rest or time.monotonic() >= due:
                         rest = rest[rows.add(piece.partition, rest) :]
                         if rows.full or time.monotonic() >= due:
+                            table._report_misfits(rows)
                             yield True
                             due = time.monotonic() + BATCH_SECONDS
                     if table.on_progress is not None:
                         table.on_progress(piece.done)
         finally:
-            inferred = {OTHER_FIELDS: rows.other_fields} if table._query.document is None else {}
-            table._note_misfits({**rows.misfits(), NO_OBJECT: rows.no_objects, **inferred})
+            table._count_misfits(rows)
+        table._report_misfits(rows)
         if len(rows):
             yield True
 

@@ -59,6 +59,20 @@ def of_schema(schema: object, path: str = "schema", depth: int = 0) -> Column:
     )
 
 
+def schema_of(column: Column) -> object:
+    """The inverse of `of_schema`, with the names of types, as JSON can have them."""
+    if column.kind == "struct":
+        return {each.field: schema_of(each) for each in column.children}
+    if column.kind == "list":
+        return [schema_of(column.children[0])]
+    return {"text": "str", "unknown": "str", "number": "float"}.get(column.kind, column.kind)
+
+
+def has_unknown_types(columns: Iterable[Column]) -> bool:
+    """Whether the sample has had no value for one of the columns, or for a part of one."""
+    return any(each.kind == "unknown" or has_unknown_types(each.children) for each in columns)
+
+
 def is_name(text: str) -> bool:
     """Whether Arrow can have it as a name: UTF-8 without NUL."""
     return "\0" not in text and text.encode(errors="replace").decode() == text

@@ -2,6 +2,7 @@
 
 Invariant: the types change no value of the sample. Where no type fits all values, the column has their JSON
 as text. Only values that are no objects are ignored if others are: they would cost the table all its columns.
+Further values only ever widen a type.
 
 Tests: tests/native/test_table_core.py.
 """
@@ -66,5 +67,7 @@ class Shape:
         if types == {int} and self._least >= 0 and self._greatest < 1 << 64:
             return Column("uint")
         if types in ({float}, {float, int}) and max(self._greatest, -self._least) <= _EXACT_IN_FLOAT:
-            return Column("float")
+            return Column("number")
+        if not types:
+            return Column("unknown")
         return Column("bool" if types == {bool} else "text" if types == {str} else "json")

@@ -39,6 +39,8 @@ enum { ARROW_NULLABLE = 2 };
 typedef enum {
     KIND_BOOL, KIND_INT32, KIND_INT, KIND_UINT, KIND_FLOAT, KIND_TIME, KIND_BYTES, KIND_TEXT, KIND_BASE64, KIND_JSON,
     KIND_LIST, KIND_MAP, KIND_STRUCT,
+    KIND_NUMBER,  /* a float that was inferred, which must not round integers */
+    KIND_UNKNOWN, /* text for a field without a value in the sample: strings as they are, other values as JSON */
     KIND_SKIPPED, /* a field of JSON that is known and has no column */
 } column_kind;
 
@@ -54,6 +56,7 @@ static const struct {
     [KIND_BASE64] = {"u", 0, true, true},    [KIND_JSON] = {"u", 0, true, true},
     [KIND_LIST] = {"+l", 0, true, false},    [KIND_MAP] = {"+m", 0, true, false},
     [KIND_STRUCT] = {"+s", 0, false, false}, [KIND_SKIPPED] = {"n", 0, false, false},
+    [KIND_NUMBER] = {"g", 8, false, true},   [KIND_UNKNOWN] = {"u", 0, true, true},
 };
 
 /* How often something has happened, and in which message first. */

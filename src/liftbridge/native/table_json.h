@@ -341,6 +341,15 @@ static inline bool json_double(slice value, buffer *scratch, double *result)
     return !isinf(*result);
 }
 
+/* Whether a number is written as an integer, and is beyond the range in which a double has all integers. */
+static inline bool json_is_large_integer(slice value)
+{
+    size_t sign = value.at[0] == '-', digits = value.size - sign;
+    const uint8_t *end = value.at + value.size;
+    return digits >= 16 && json_skip_digits(value.at + sign, end) == end &&
+           (digits > 16 || memcmp(value.at + sign, "9007199254740992", 16) > 0);
+}
+
 /* A whole number of 64 bits. 3.0 and 1e3 fit, too, as far as a double is exact. */
 static inline bool json_integer(slice value, bool is_signed, buffer *scratch, uint64_t *result)
 {

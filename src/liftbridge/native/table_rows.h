@@ -31,6 +31,7 @@ typedef struct {
     buffer headers, scratch;
     tally no_objects;   /* values that should be objects of JSON */
     tally other_fields; /* fields without a column */
+    tally untyped;      /* values in columns of KIND_UNKNOWN */
 } table_rows;
 
 static inline void rows_count(const table_rows *t, tally *counted)
@@ -131,11 +132,16 @@ static inline bool rows_add_converted(table_rows *t, column *c, slice value)
             column_add_bytes(c, text);
         return fits;
     case KIND_JSON: column_add_bytes(c, value); return true;
+    case KIND_UNKNOWN:
+        rows_count(t, &t->untyped);
+        column_add_bytes(c, json_string(value, &t->scratch, &text) ? text : value);
+        return true;
     case KIND_LIST:
     case KIND_STRUCT: return rows_add_container(t, c, value);
     case KIND_INT:
     case KIND_UINT: fits = json_integer(value, c->kind == KIND_INT, &t->scratch, &number.whole); break;
     case KIND_FLOAT: fits = json_double(value, &t->scratch, &number.real); break;
+    case KIND_NUMBER: fits = !json_is_large_integer(value) && json_double(value, &t->scratch, &number.real); break;
     case KIND_TIME: fits = json_string(value, &t->scratch, &text) && time_of_text(text, &number.time); break;
     default: return c->kind == KIND_SKIPPED;
     }
