@@ -81,6 +81,16 @@ def test_certificate_and_key_may_share_a_file(tmp_path):
     shake(server, client)
 
 
+def test_files_may_be_joined_without_a_line_break(tmp_path):
+    (tmp_path / "both.pem").write_text("".join(each.strip() for each in (OWN, *CHAIN, KEY)))
+    (tmp_path / "ca.pem").write_text(trustme.CA().cert_pem.bytes().decode().strip() + ROOT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    load_pair(server, tmp_path / "both.pem")
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    load_authorities(client, tmp_path / "ca.pem")
+    shake(server, client)
+
+
 def test_other_files_are_refused(tmp_path):
     (tmp_path / "junk").write_text("junk")
     with pytest.raises(ssl.SSLError):

@@ -1,9 +1,10 @@
 """Loads certificates and keys from PEM files, also as editors and authorities deliver them.
 
-OpenSSL silently skips a certificate behind a byte order mark, and does not read UTF-16. It takes the first
-certificate of a file for that of the server, but some authorities put the chain in another order. Files that
-OpenSSL reads correctly are given to it as they are. Others are corrected in memory, or where the system has
-no files in memory, in a temporary file for this user only.
+OpenSSL silently skips a certificate behind a byte order mark, and does not read UTF-16. It fails on files
+that were concatenated without a line break. It takes the first certificate of a file for that of the server,
+but some authorities put the chain in another order. Files that OpenSSL reads correctly are given to it as
+they are. Others are corrected in memory, or where the system has no files in memory, in a temporary file for
+this user only.
 
 Tests: tests/test_pem_files.py.
 """
@@ -24,6 +25,7 @@ from liftbridge.user_text import TextError, decode
 Password = str | bytes | Callable[[], str | bytes] | None
 
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_JOINED = re.compile(r"(?<=-----)[ \t\ufeff]*(?=-----BEGIN )")
 
 
 def load_authorities(context: ssl.SSLContext, file: str | PathLike[str]) -> None:
@@ -77,15 +79,22 @@ def in_order(text: str) -> str:
 
 def read_certificates(file: str | PathLike[str]) -> bytes:
     """Return the certificates of a file, that of the server first. Raises OSError."""
-    return in_order(_text(Path(file).read_bytes())).encode()
+    return in_order(read_text(file)).encode()
+
+
+def read_text(file: str | PathLike[str]) -> str:
+    """Return the content of a file, however it was saved. Raises OSError."""
+    return _text(Path(file).read_bytes())
 
 
 def _text(data: bytes) -> str:
-    """Return the content of a file as text. What is outside of the blocks may have any encoding."""
+    """Return the content of a file as text, with each block on a new line. What is outside of the blocks may
+    have any encoding."""
     try:
-        return decode(data, secret=True)
+        text = decode(data, secret=True)
     except TextError:
-        return data.decode("latin-1")
+        text = data.decode("latin-1")
+    return _JOINED.sub("\n", text)
 
 
 def _is_clean(data: bytes, text: str) -> bool:

@@ -50,6 +50,15 @@ class TextError(ValueError):
     """Bytes are not the text that was expected. The message has the line and the cause, but not the file."""
 
 
+def composition_hint(text: str) -> str:
+    """Return why a name in a text may look like an existing one and differ from it, or ""."""
+    if unicodedata.is_normalized("NFC", text):
+        return ""
+    return (
+        "the name has letters and accents as separate characters; write it in Unicode's composed form (NFC)"
+    )
+
+
 def decode(data: bytes, *, comment: str = "", secret: bool = False) -> str:
     """Return the text of a file, without a byte order mark and with `\\n` at the end of lines.
 

@@ -59,6 +59,7 @@ def test_key_with_a_pass_phrase_is_named(tmp_path):
             "make fewer calls at a time",
         ),
         (lc.NotFoundError(lc.StatusCode.NOT_FOUND, "No such partition: 7"), "stream info"),
+        (lc.NotFoundError(lc.StatusCode.NOT_FOUND, "No such stream: 'Ko\u0308ln'"), "composed form"),
     ],
 )
 def test_advice_follows_the_cause(error, advice):

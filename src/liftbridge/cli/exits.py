@@ -15,6 +15,7 @@ import functools
 import sys
 
 from liftbridge.cli.deferred import lc
+from liftbridge.user_text import composition_hint
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -153,6 +154,8 @@ def explain(error: BaseException) -> tuple[Exit, str] | None:
 def _advice_on(error: lc.LiftbridgeError, advice: str) -> str:
     """The advice for the cause that an error names, else that for its class."""
     text = error.message if isinstance(error, lc.RpcError) else str(error)
+    if isinstance(error, lc.NotFoundError) and (hint := composition_hint(text)):
+        return hint
     several = lc.UnavailableError, lc.DeadlineExceededError, lc.NotFoundError, lc.MessageTooLargeError
     if not isinstance(error, several) or isinstance(error, lc.UnreachableServerError):
         return advice

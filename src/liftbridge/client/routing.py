@@ -37,6 +37,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.pool import Pool
 from liftbridge.client.values import Metadata, PartitionInfo, StreamInfo, metadata_of, names_of
 from liftbridge.proto import api_pb2
+from liftbridge.user_text import composition_hint
 
 CURSORS = "__cursors"
 """The stream that stores the cursors."""
@@ -291,7 +292,8 @@ class Router:
         if info is None:
             info = (await self.metadata([name], timeout=timeout)).streams.get(name)
         if info is None:
-            raise NotFoundError(StatusCode.NOT_FOUND, f"there is no stream {name!r}")
+            hint = composition_hint(name)
+            raise NotFoundError(StatusCode.NOT_FOUND, f"there is no stream {name!r}{hint and f': {hint}'}")
         return info
 
     async def partition(self, stream: str, partition: int, timeout: float | None = None) -> PartitionInfo:

@@ -15,7 +15,7 @@ from pathlib import Path
 from liftbridge.broker.config.keys import ClusteringConfig, NatsConfig, TlsConfig
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.client.tls import RenewedContext
-from liftbridge.pem_files import load_authorities, load_pair
+from liftbridge.pem_files import load_authorities, load_pair, read_text
 
 
 def server_ssl_context(tls: TlsConfig) -> ssl.SSLContext | None:
@@ -113,9 +113,29 @@ def _load_pair(load: Callable[..., None], cert_key: str, cert: Path, key_key: st
         load(cert, key, password="")
     except (ssl.SSLError, ValueError, OSError) as error:
         raise ConfigError(
-            f"{cert_key} {cert} and {key_key} {key} cannot be used: {_reason(error)}; give a certificate and "
-            "its private key in PEM form, the key without a pass phrase"
+            f"{cert_key} {cert} and {key_key} {key} cannot be used: "
+            f"{_pair_fault(cert_key, cert, key_key, key) or _reason(error)}; give a certificate and its "
+            "private key in PEM form, the key without a pass phrase"
         ) from None
+
+
+def _pair_fault(cert_key: str, cert: Path, key_key: str, key: Path) -> str:
+    """Return which file is wrong and how, or "". OpenSSL reports most of these faults as "PEM lib"."""
+    try:
+        certificates, private = read_text(cert), read_text(key)
+    except OSError:
+        return ""
+    if "-----BEGIN CERTIFICATE-----" not in certificates:
+        if "PRIVATE KEY-----" in certificates:
+            return f"{cert_key} has a private key and no certificate"
+        if "CERTIFICATE REQUEST-----" in certificates:
+            return f"{cert_key} has a certificate request, which an authority still has to sign"
+        return f"{cert_key} has no line -----BEGIN CERTIFICATE-----"
+    if certificates.count("-----BEGIN ") != certificates.count("-----END "):
+        return f"{cert_key} is incomplete: a line -----END CERTIFICATE----- is missing"
+    if "PRIVATE KEY-----" not in private:
+        return f"{key_key} has no private key"
+    return f"{key_key} has a pass phrase" if "ENCRYPTED" in private else ""
 
 
 def _load_authorities(load: Callable[..., None], key: str, path: Path) -> None:
