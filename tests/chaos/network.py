@@ -80,7 +80,7 @@ class Network(Servers):
             # Clients have one of their own: they connect often, and to find out who does takes time.
             self._ports[server.server_id] = self.proxies.listen(server.server_id, where, CLIENT)
             server.grpc_port = free_port()
-            server.config |= {"host": "127.0.0.1", "port": port}
+            server.config |= {"host": "127.0.0.1", "port": port, "clustering.port": port}
         # The last one to come makes the stream of the cursors, so that it has replicas.
         self.all[-1].config |= CURSORS
         super().__enter__()  # if it fails it exits, proxies included

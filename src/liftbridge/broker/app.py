@@ -28,6 +28,7 @@ import trio
 from liftbridge.broker.api.part import Api
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.cluster import Cluster
+from liftbridge.broker.cluster.health import ClusterHealth
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.config import Config
 from liftbridge.broker.connections.part import Connections, NatsServer
@@ -43,7 +44,7 @@ from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.replication.part import Replication
 from liftbridge.nats.asyncio_bridge import BRIDGE
 
-PARTS = (Connections, Metadata, Storage, Replication, Partitions, Mirrors, Quotas, Api)
+PARTS = (Connections, Metadata, ClusterHealth, Storage, Replication, Partitions, Mirrors, Quotas, Api)
 """What starts after the data directory, the HTTP endpoint, and the embedded NATS server."""
 
 logger = logging.getLogger("liftbridge")

@@ -128,9 +128,9 @@ def data(tmp_path):
 async def search(data, hearing, clusters, **arguments):
     asked = []
 
-    async def cluster_of(server_id: str) -> uuid.UUID | None:
+    async def cluster_of(server_id: str) -> uuid.UUID | str:
         asked.append(server_id)
-        return clusters.get(server_id)
+        return clusters.get(server_id, "it does not answer")
 
     with trio.fail_after(30):
         decision = await find_cluster(

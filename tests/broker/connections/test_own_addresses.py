@@ -62,9 +62,12 @@ def test_server_bound_to_one_address_announces_only_it():
 
 
 @pytest.mark.parametrize("bound", ["127.0.0.1", "::1", "localhost"])
-def test_server_behind_a_proxy_on_its_machine_announces_only_the_proxy(bound):
-    found = find_own_addresses(bound=(bound, 9292), client=("public.example", 443), cluster_host=None)
-    assert found.servers == (("public.example", 443),)
+def test_loopback_address_is_announced_unless_servers_have_their_own(bound):
+    public = ("public.example", 443)
+    found = find_own_addresses(bound=(bound, 9292), client=public, cluster_host=None)
+    assert found.servers == (public, (bound, 9292))
+    found = find_own_addresses(bound=(bound, 9292), client=public, cluster_host=None, cluster_port=443)
+    assert found.servers == (public,)
 
 
 def test_addresses_in_the_certificate_come_first(monkeypatch, tmp_path):

@@ -122,7 +122,7 @@ def decide(
 async def find_cluster(
     data: DataDirectory,
     discovery: Discovery,
-    cluster_of: Callable[[str], Awaitable[uuid.UUID | None]],
+    cluster_of: Callable[[str], Awaitable[uuid.UUID | str]],
     search: Search,
     *,
     seeding: Seeding | None,
@@ -130,7 +130,7 @@ async def find_cluster(
 ) -> CreateCluster | JoinCluster:
     """Wait until the server can create or join a cluster, and return which.
 
-    `cluster_of` connects to a server and returns its cluster, or None if that fails. `search` gets the reason
+    `cluster_of` connects to a server and returns its cluster, or why that failed. `search` gets the reason
     for waiting. `seeding` is the part of a seed in the election. Raises BootstrapError.
     """
     began = trio.current_time()
@@ -150,10 +150,16 @@ async def find_cluster(
         if isinstance(decision, CreateCluster):
             return decision if seeding is None else CreateCluster(seeding.claim)
         if isinstance(decision, JoinCluster):
+            failures = []
             for server_id in decision.servers:
-                if await cluster_of(server_id) == decision.cluster_id:
+                found = await cluster_of(server_id)
+                if found == decision.cluster_id:
                     return decision
-            decision = Wait(f"{', '.join(decision.servers)} cannot be asked for their cluster")
+                failures.append(found if isinstance(found, str) else f"{server_id} is in another cluster")
+            decision = Wait(
+                f"{'; '.join(failures)}. Servers need direct connections: check the network, or set "
+                "clustering.host and clustering.port there to an address that this server reaches"
+            )
         search.reason = step.reason if step and decision.reason == _LOOKING else decision.reason
         await discovery.ask()
         with trio.move_on_after(ASK_SECONDS if step is None else step.pause):

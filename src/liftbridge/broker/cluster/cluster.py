@@ -95,6 +95,7 @@ class Cluster:
         answers: the handlers of requests from other brokers, by kind. Other parts of the server add theirs.
         lease: how long this broker may lead partitions without asking the controller.
         refill: why the replicas here lacked something when this server started. Empty if they did not.
+        internal_factors: the replication factor of each internal stream by name.
     """
 
     def __init__(self, parts: Parts) -> None:
@@ -106,6 +107,7 @@ class Cluster:
         self._revisions = Revisions(data.path, data.server_id)
         self._rejoining = Rejoining(data, config.clustering.rejoin or "")
         self.refill = ""
+        self.internal_factors = replication_factors(config)
         self._fresh = False  # whether it created or joined its cluster in this run
         self._inventory: Inventory | None = None
         self._controller: Controller | None = None
@@ -177,7 +179,7 @@ class Cluster:
         if self._sessions is None or self._sessions.active:
             return ""
         if missing := sorted({*self._known.anybody()} - {*self.peers.linked}):
-            return f"there is no link to {', '.join(missing)}"
+            return f"there is no link to {', '.join(map(self._known.described, missing))}"
         assert self._registration is not None, "it is made with the sessions"
         return self._registration.hindrance or self._sessions.hindrance or "it has not answered yet"
 
@@ -257,7 +259,7 @@ class Cluster:
         decision = await find_cluster(
             self._data,
             self._discovery,
-            self.peers.cluster_of,
+            self.peers.cluster_or_failure,
             self._search,
             seeding=seeding,
             peers=self._config.clustering.raft_bootstrap_peers,
@@ -365,7 +367,7 @@ class Cluster:
             nursery.start_soon(controller.consensus.run)
             await self._discovery.ask()
             task_status.started()
-            moving = Reassignments(controller, replication_factors(self._config))
+            moving = Reassignments(controller, self.internal_factors)
             nursery.start_soon(self._keep_inventory)
             nursery.start_soon(self._exchange.run, stored)
             nursery.start_soon(self._note_refill)

@@ -51,6 +51,11 @@ class KnownServers:
             found += [_address(text) for text in record.addresses]
         return tuple(dict.fromkeys(found))
 
+    def described(self, server_id: str) -> str:
+        """Return the id of a server with its addresses, for a message."""
+        addresses = ", ".join(f"{host}:{port}" for host, port in self.by_server(server_id))
+        return f"{server_id} ({addresses})" if addresses else server_id
+
     def advertised(self, server_id: str) -> Sequence[Address]:
         """Return the addresses of a server of which one has to answer.
 

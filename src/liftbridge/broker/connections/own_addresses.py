@@ -5,8 +5,8 @@ servers only. A server also tells the others all addresses of its machine, and t
 answers with the right identity. So servers find each other over NATS alone, as in containers on one network,
 also if clients reach them at other ports.
 
-A server that listens on a loopback address and has another one for clients is behind a proxy on its machine,
-so others connect to the proxy only.
+The address that a server listens on is always among them, with one exception: if that is a loopback address
+and `clustering.host` or `clustering.port` is set, the others are meant to use a proxy on its machine.
 
 A certificate decides the order: addresses that it covers come first, as the others fail TLS.
 
@@ -92,7 +92,7 @@ def find_own_addresses(
         if certificate is not None:
             names = certificate_names(certificate)
             hosts.sort(key=lambda host: host not in names)
-    elif client is not None and _is_loopback(bound[0]):
+    elif client is not None and _is_loopback(bound[0]) and (cluster_host is not None or cluster_port):
         hosts = []
     else:
         hosts = [bound[0]]

@@ -253,6 +253,15 @@ class Peers:
         found = await self.identity_at(server_id, self._address_book.by_server(server_id))
         return None if found is None else found.cluster_id
 
+    async def cluster_or_failure(self, server_id: str) -> uuid.UUID | str:
+        """Do as `cluster_of`, but describe a failure, with the addresses that were tried."""
+        addresses = self._address_book.by_server(server_id)
+        found, reason = await self._ask_identity(server_id, addresses)
+        if found is not None:
+            return found.cluster_id
+        tried = ", ".join(f"{host}:{port}" for host, port in addresses)
+        return f"{server_id} does not answer at {tried} ({reason or 'it belongs to no cluster yet'})"
+
     async def identity_at(
         self, server_id: str, addresses: Sequence[tuple[str, int]]
     ) -> ServerIdentity | None:

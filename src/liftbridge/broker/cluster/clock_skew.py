@@ -1,0 +1,103 @@
+"""Compares the clock of this server with those of the others.
+
+A message gets the time of its leader's clock. Retention, time to live and the delays of jobs use that time on
+whichever server leads later, so a clock that is far off makes them act too early or too late.
+
+Nobody knows which clock is right. A server reports its own if it differs from more than half of those that
+answered, so with three or more servers only the odd one reports, and with two both do.
+
+Invariant: a slow response cannot cause a report. Only the part of a difference that the round trip does not
+explain counts.
+
+Tests: tests/broker/cluster/test_clock_skew.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from datetime import timedelta
+from statistics import median_low
+
+import trio
+
+from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.parts import ServerProblem
+from liftbridge.quantities import SECOND
+
+CLOCK = "server.clock"
+CHECK_INTERVAL = 5.0
+REQUEST_TIMEOUT = 2.0
+MAX_SKEW_NS = 5 * SECOND
+
+logger = logging.getLogger("liftbridge.clock")
+
+
+class ClockSkew:
+    """See the module. Call `run`.
+
+    Arguments:
+        others: returns the ids of the connected servers.
+        ask: sends a request to a server. Releases before 0.4.0 do not answer this one.
+        clock: returns ns since the epoch.
+
+    Attributes:
+        problem: the result of the last check. None if the clock agrees, or nobody answered.
+    """
+
+    def __init__(
+        self,
+        others: Callable[[], Iterable[str]],
+        ask: Callable[[str, str, bytes], Awaitable[bytes]],
+        clock: Callable[[], int] = time.time_ns,
+    ) -> None:
+        self._others = others
+        self._ask = ask
+        self._clock = clock
+        self.problem: ServerProblem | None = None
+
+    async def answer(self, payload: bytes) -> bytes:
+        """Return the time to another server."""
+        return self._clock().to_bytes(8, "big", signed=True)
+
+    async def run(self) -> None:
+        """Compare the clocks until cancelled."""
+        while True:
+            await trio.sleep(CHECK_INTERVAL)
+            await self.check()
+
+    async def check(self) -> None:
+        """Compare the clocks once."""
+        ahead: dict[str, int] = {}
+
+        async def measure(server: str) -> None:
+            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):
+                sent = self._clock()
+                other = int.from_bytes(await self._ask(server, CLOCK, b""), "big", signed=True)
+                ahead[server] = min(max(other, sent), self._clock()) - other
+
+        async with trio.open_nursery() as nursery:
+            for server in self._others():
+                nursery.start_soon(measure, server)
+        before, self.problem = self.problem, _problem(ahead)
+        if self.problem is not None and before is None:
+            logger.warning("this server has a problem: %s", self.problem)
+        elif self.problem is None and before is not None and ahead:
+            logger.info("the clock of this server agrees with the others again")
+
+
+def _problem(ahead: dict[str, int]) -> ServerProblem | None:
+    """`ahead` has the ns by which this clock is at least ahead of each other one, negative if behind."""
+    differing = {server: ns for server, ns in ahead.items() if abs(ns) > MAX_SKEW_NS}
+    if 2 * len(differing) <= len(ahead):
+        return None
+    skew = median_low(differing.values())
+    return ServerProblem(
+        "clock_skew",
+        f"its clock is {timedelta(seconds=round(abs(skew) / SECOND))} {'ahead of' if skew > 0 else 'behind'} "
+        f"that of {', '.join(sorted(differing))}, which makes the times of messages, retention and delays "
+        "wrong",
+        "synchronize the clocks of all servers, for example with NTP",
+    )

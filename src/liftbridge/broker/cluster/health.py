@@ -1,0 +1,110 @@
+"""The part of the server that reports trouble of the cluster: servers that are down, a lost majority, and a
+clock that differs from the others (`clock_skew.py`).
+
+Every server reports what it sees, so the warning is in whichever log an operator reads, and it does not
+depend on a controller. Each problem is logged once when it begins and once when it ends.
+
+Delays are counted in polls and not in seconds, so that a process that was suspended does not blame the others
+when it resumes.
+
+Tests: tests/clustering/test_cluster_health.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+import trio
+
+from liftbridge.broker.cluster.clock_skew import CLOCK, ClockSkew
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.parts import Part, Parts, ServerProblem
+from liftbridge.metadata.brokers import BrokerState
+
+POLL_INTERVAL = 1.0
+# Polls in a row without a lease until the controller counts as lost. An election takes about one second.
+CONTROLLER_POLLS = 4
+# Polls in a row until a fenced server counts as down. A server that starts is fenced for a moment.
+DOWN_POLLS = 2
+
+logger = logging.getLogger("liftbridge.cluster")
+
+
+class ClusterHealth(Part):
+    """See the module."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._cluster = cluster = parts[Metadata].cluster
+        self._controller = parts[Metadata].controller
+        self._clocks = ClockSkew(lambda: cluster.peers.linked, cluster.ask_broker)
+        cluster.answers[CLOCK] = self._clocks.answer
+        self._polls_without_lease = 0
+        self._polls_down: dict[str, int] = {}
+        self._active_epochs: dict[str, int] = {}  # the broker epoch in which each server was last seen alive
+
+    async def start(self) -> None:
+        self.tasks.start_soon(self._clocks.run)
+        self.tasks.start_soon(self._run)
+
+    def problems(self) -> Iterable[ServerProblem]:
+        if self._polls_without_lease >= CONTROLLER_POLLS:
+            yield self._no_controller()
+        if self._clocks.problem is not None:
+            yield self._clocks.problem
+
+    async def _run(self) -> None:
+        while not self._parts.stopping:
+            # A starting server reports what it waits for, and a removed one why it stops.
+            if self._parts.serving and not self._cluster.removal:
+                self._check_controller()
+                self._check_servers()
+            await trio.sleep(POLL_INTERVAL)
+
+    def _check_controller(self) -> None:
+        """The controller renews a lease only with the confirmation of a majority."""
+        if self._controller.consensus.alone or self._cluster.lease.valid(trio.current_time()):
+            if self._polls_without_lease >= CONTROLLER_POLLS:
+                logger.info("this server reaches a controller again")
+            self._polls_without_lease = 0
+            return
+        self._polls_without_lease += 1
+        if self._polls_without_lease == CONTROLLER_POLLS:
+            logger.warning("%s", self._no_controller())
+
+    def _no_controller(self) -> ServerProblem:
+        voters = self._controller.consensus.core.members.voters
+        missing = sorted(
+            broker.id
+            for broker in self._controller.state.brokers.values()
+            if broker.node_id in voters
+            and broker.id != self._controller.broker
+            and not self._cluster.is_linked(broker.id)
+        )
+        reason = "this server reaches no controller, so it cannot change metadata"
+        advice = "check the logs of the other servers and the network between them"
+        if missing:
+            names = ", ".join(missing)
+            reason += f": that needs a majority of the voters, and there is no connection to {names}"
+            advice = f"start {names}, or check the network between the servers"
+        return ServerProblem("no_controller", reason, advice, unready=True)
+
+    def _check_servers(self) -> None:
+        before, self._polls_down = self._polls_down, {}
+        for broker in self._controller.state.brokers.values():
+            name, polls = broker.id, before.get(broker.id, 0)
+            if broker.alive:
+                self._active_epochs[name] = broker.epoch
+                if polls >= DOWN_POLLS:
+                    logger.info("server %s is back", name)
+            elif broker.state is BrokerState.FENCED and name != self._controller.broker:
+                starting = self._cluster.is_linked(name) and self._active_epochs.get(name) != broker.epoch
+                self._polls_down[name] = polls if starting else polls + 1
+                if polls < DOWN_POLLS <= self._polls_down[name]:
+                    logger.warning(
+                        "server %s is down: it sends no heartbeats. Start it, or if it is gone for good, "
+                        "run `liftbridge cluster remove %s`",
+                        name,
+                        name,
+                    )
