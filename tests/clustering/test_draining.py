@@ -95,12 +95,11 @@ def test_operator_chooses_leaders(three):
     api = three[0].api()
     create(api, "orders", partitions=3, replicationFactor=3)
     operator = Operator(three[1])
-    preferred = [described(api, "orders", number).replicas[0] for number in range(3)]
     elected = operator.ElectLeaders(stream="orders", leader="s2").partitions
     assert [(each.leader, each.refusal) for each in elected] == [("s2", "")] * len(elected)
     assert {described(three[1].api(), "orders", number).leader for number in range(3)} == {"s2"}
-    operator.ElectLeaders()
-    assert [described(three[1].api(), "orders", number).leader for number in range(3)] == preferred
+    # It is the preferred leader now, so nothing moves the leadership back.
+    assert {described(three[1].api(), "orders", number).replicas[0] for number in range(3)} == {"s2"}
     assert not operator.ElectLeaders().partitions
     operator.DrainBroker(broker="s0")
     with refused(grpc.StatusCode.FAILED_PRECONDITION, "'s0' is drained"):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from controller_cases import STREAM, TICK, WHERE, Controlled
 from metadata_cases import copy_of, create
 
 from liftbridge.metadata.broker_operations import Mark, MarkBroker, UnregisterBroker
-from liftbridge.metadata.brokers import BrokerState
+from liftbridge.metadata.brokers import Brokers, BrokerState
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.model import Guarantees, StreamSettings
 from liftbridge.metadata.moves import (
@@ -30,6 +31,7 @@ from liftbridge.metadata.operations import (
     SetStreamReadonly,
 )
 from liftbridge.metadata.placement import Placement
+from liftbridge.metadata.removal import check_removal, hindrance, stranded
 from liftbridge.metadata.replica_operations import Balance, Reassignment, ReassignPartitions
 from liftbridge.metadata.stream_operations import EditStream
 
@@ -405,7 +407,7 @@ def test_dead_broker_with_the_only_complete_replica_is_not_removed():
     cluster.isr("a")
     cluster.up = {"b", "c", "d"}
     cluster.run(4)
-    with refused(MetadataCode.FAILED_PRECONDITION, "it has the only complete replica"):
+    with refused(MetadataCode.FAILED_PRECONDITION, "complete replica of orders/0; start a, .*--accept-loss"):
         cluster.apply(REMOVE)
     cluster.control.force([WHERE], cluster.now)
     cluster.state_positions()
@@ -455,15 +457,97 @@ def test_internal_streams_get_replicas_on_new_brokers():
 
 
 def test_internal_streams_leave_a_removed_broker():
-    """The removal is refused if too few replicas would remain for a commit."""
+    """Earlier releases refuse fewer replicas than the minimum ISR, so all brokers have to be upgraded."""
     cluster = grown("a", "b", "c", min_isr=2)
     cluster.apply(DeleteStream("orders", STREAM))
     follow(cluster, 3)
     cluster.apply(MarkBroker("a", Mark.REMOVED))
     assert {frozenset(each) for each in follow(cluster, 3)} == {frozenset("bc")}
     assert cluster.is_("a", BrokerState.REMOVED)
-    with refused(MetadataCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas"):
-        cluster.apply(MarkBroker("b", Mark.REMOVED))
+    with refused(MetadataCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
+        check_removal(MarkBroker("b", Mark.REMOVED), cluster.state.streams.values(), at_level(cluster, 4))
+    check_removal(MarkBroker("b", Mark.REMOVED), cluster.state.streams.values(), at_level(cluster, 5))
+
+
+def at_level(cluster: Controlled, level: int) -> Brokers:
+    return Brokers(replace(each, feature_level=level) for each in cluster.state.brokers.values())
+
+
+def test_internal_stream_keeps_the_replicas_that_it_would_get_again():
+    cluster = grown("a", "b", "c")
+    follow(cluster, 3)
+    own = {"__cursors": 3}
+    with refused(MetadataCode.FAILED_PRECONDITION, "cursors.stream.replication.factor"):
+        resized(cluster.state, "__cursors", 2, own)
+    with refused(MetadataCode.FAILED_PRECONDITION, "would add them again"):
+        placed_by_hand(cluster.state, [Move("__cursors", 0, ("a",))], own)
+    assert resized(cluster.state, "__cursors", 2, {"__cursors": 2})
+
+
+def test_reassignment_is_refused_while_rebalancing_would_undo_it():
+    cluster = Controlled("abcd")
+    cluster.apply(Balance())
+    with refused(MetadataCode.FAILED_PRECONDITION, "rebalance --end"):
+        placed_by_hand(cluster.state, [Move("orders", 0, ("d",))])
+    cluster.apply(Balance(end=True))
+    assert placed_by_hand(cluster.state, [Move("orders", 0, ("d",))])
+
+
+# -- brokers that are down
+
+
+def kill(cluster: Controlled, *brokers: str) -> None:
+    cluster.up -= {*brokers}
+    cluster.run(4)
+
+
+def hindered(cluster: Controlled, broker: str) -> str:
+    return hindrance(broker, cluster.state.streams.values(), cluster.state.registry)
+
+
+def test_rebalance_leaves_partitions_with_a_dead_replica():
+    cluster = Controlled("abcdef", partitions=12)
+    kill(cluster, "c")
+    cluster.apply(Balance())
+    assert next_one(cluster) == Balance(end=True)
+
+
+def test_dead_replica_is_dropped_before_a_drained_one():
+    cluster = Controlled()
+    cluster.apply(MarkBroker("b", Mark.DRAINED))
+    kill(cluster, "c")
+    assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab"]
+
+
+def test_moves_that_need_a_dead_broker_name_it():
+    cluster = Controlled("abcd", min_isr=2)
+    kill(cluster, "c")
+    with refused(MetadataCode.FAILED_PRECONDITION, "c is down; start it, or .* remove c"):
+        placed_by_hand(cluster.state, [Move("orders", 0, ("a", "c"))])
+    kill(cluster, "d")
+    with refused(MetadataCode.INVALID_ARGUMENT, "d is down"):
+        resized(cluster.state, "orders", 4)
+
+
+def test_removal_ends_a_move_that_waits_for_the_dead_broker():
+    cluster = Controlled("abcde", min_isr=2)
+    move(cluster, "d", "c")
+    kill(cluster, "c")
+    arrive(cluster)
+    assert cluster.partition.moving
+    assert "while c is down; start c" in hindered(cluster, "a")
+    cluster.apply(MarkBroker("c", Mark.REMOVED))
+    go_on(cluster)
+    assert cluster.is_("c", BrokerState.REMOVED)
+    assert not cluster.partition.moving
+
+
+def test_loss_is_offered_only_for_the_broker_that_has_the_messages():
+    cluster = Controlled("abcd")
+    cluster.isr("a")
+    kill(cluster, "a")
+    assert not stranded("b", cluster.state.streams.values(), cluster.state.registry)
+    assert hindered(cluster, "b").endswith("start a, or run `liftbridge cluster remove a` first")
 
 
 def test_move_of_an_internal_stream_to_a_dead_broker_is_cancelled():

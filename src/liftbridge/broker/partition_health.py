@@ -227,13 +227,16 @@ def log_problem(reason: str, error: BaseException, otherwise: Cause, *, reads: b
     return Problem(cause, reason, advice, reads=reads and cause is not Cause.TOO_MANY_FILES)
 
 
-def _without_leader(stream: Stream, model: PartitionModel) -> Problem:
+def leaderless_problem(stream: Stream, model: PartitionModel) -> Problem:
     """Describe a partition without a leader. The replicas that had all messages may be down, or may have lost
     their disks."""
     awaited = model.elr or model.last_known
     if awaited:
         reason = "nobody leads it: no server with all of its messages is up"
-        advice = f"start {' or '.join(awaited)}"
+        advice = (
+            f"start {' or '.join(awaited)}, or if it is gone for good, run `liftbridge cluster remove "
+            f"{awaited[0]}`"
+        )
     else:
         reason = (
             "nobody leads it: the servers that had all of its messages have lost them; replicas are on "
@@ -249,7 +252,7 @@ def _without_leader(stream: Stream, model: PartitionModel) -> Problem:
 def metadata_problem(stream: Stream, model: PartitionModel) -> Problem | None:
     """Return the problem that the metadata shows: no leader, or too few replicas in sync."""
     if not model.leader:
-        return _without_leader(stream, model)
+        return leaderless_problem(stream, model)
     needed = model.required_isr(stream.guarantees)
     if len(model.isr) < needed:
         return Problem(

@@ -5,8 +5,9 @@ The servers decide and act. A command states the desired result and prints what 
 have only started when a command ends, and continue without it. `--wait` waits until they are finished, and
 interrupting it stops nothing else.
 
-One action can lose acked messages: an unclean election. It lists the partitions and the replicas that may
-lack messages, and asks for confirmation. Without a terminal it needs `--yes`.
+Two actions can lose acked messages. An unclean election lists the partitions and the replicas that may lack
+messages, and asks for confirmation; without a terminal it needs `--yes`. A removal that would lose messages
+is refused with the list of the partitions, unless it has `--accept-loss`.
 """
 
 from __future__ import annotations
@@ -57,7 +58,11 @@ def parser() -> argparse.ArgumentParser:
 
     remove = actions.add_parser("remove", help="move what a server has to others, and forget it")
     _add_broker(remove)
-    remove.add_argument("--end", action="store_true", help="it stays after all; what has moved has moved")
+    choice = remove.add_mutually_exclusive_group()
+    choice.add_argument("--end", action="store_true", help="it stays after all; what has moved has moved")
+    choice.add_argument(
+        "--accept-loss", action="store_true", help="give up the messages that no running server has"
+    )
     remove.add_argument("--wait", action="store_true", help="wait until it is forgotten")
     add_call(remove, _remove)
 
@@ -78,7 +83,7 @@ def _add_elect(elect: argparse.ArgumentParser) -> None:
     completes(elect.add_argument("stream", nargs="?", help="name of the stream (default: all)"), "stream")
     add_partitions(elect)
     leader = elect.add_argument(
-        "--leader", metavar="SERVER", help="who is to lead (default: the preferred one)"
+        "--leader", metavar="SERVER", help="who is to lead from now on (default: the preferred one)"
     )
     completes(leader, "broker")
     elect.add_argument(
@@ -192,7 +197,12 @@ async def _still(client: lc.Client, broker: str, state: BrokerState) -> BrokerSt
 async def _remove(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     broker, name = options.broker, plain(options.broker)
     with hint_at_brokers():
-        await client.cluster.remove(broker, end=options.end)
+        given_up = await client.cluster.remove(broker, end=options.end, accept_loss=options.accept_loss)
+    for each in given_up:
+        note(
+            f"partition {each.partition} of stream {each.stream} continues on {each.leader} without the "
+            "messages that no running server had; their offsets will be used again"
+        )
     if options.end:
         output.result(f"{name} stays", {"broker": broker, "state": "active"})
         return

@@ -20,12 +20,14 @@ from typing import TYPE_CHECKING
 from liftbridge.cli.cluster_status import hint_at_brokers
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.output import Output, counted, plain
+from liftbridge.cli.output import Output, counted, note, plain
 from liftbridge.cli.session import ending, fail, run
 from liftbridge.user_text import TextError, decode
 
 if TYPE_CHECKING:
     from liftbridge.client import Move
+
+_STILL_COUNT = "they count as replicas, and a partition that has no other copy cannot move"
 
 
 async def rebalance(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
@@ -33,7 +35,25 @@ async def rebalance(options: argparse.Namespace, client: lc.Client, output: Outp
     if options.end:
         output.result("No more moves begin; those that have begun go on.", {"rebalancing": False})
         return
-    _show_moves(output, moves, "Nothing has to move.", planned=options.dry_run)
+    down = await _note_servers_down(client, "partitions with a replica there do not move")
+    _show_moves(
+        output, moves, "Nothing can move." if down else "Nothing has to move.", planned=options.dry_run
+    )
+
+
+async def _note_servers_down(client: lc.Client, effect: str) -> bool:
+    """Name the servers that are down and keep replicas, which no plan replaces. Returns whether any do."""
+    try:
+        status = await client.cluster.status()
+    except lc.PermissionDeniedError:
+        return False  # the right to move partitions does not include the status
+    down = [each for each in status.brokers if each.state is lc.BrokerState.FENCED and each.replicas]
+    for each in down:
+        note(
+            f"{each.id} is down and has {counted(each.replicas, 'replica')}: {effect}. Start it, or if it is "
+            f"gone for good, move them with `liftbridge cluster remove {each.id}`"
+        )
+    return bool(down)
 
 
 def reassign_command(options: argparse.Namespace) -> int:
@@ -53,7 +73,9 @@ def reassign_command(options: argparse.Namespace) -> int:
             wanted = options.partition or sorted(known)
             moves.extend(lc.Move(options.stream, number, options.to) for number in wanted)
         with hint_at_brokers():
-            _show_moves(output, await client.cluster.reassign(moves), "All replicas are there already.")
+            begun = await client.cluster.reassign(moves)
+        await _note_servers_down(client, _STILL_COUNT)
+        _show_moves(output, begun, "All replicas are there already.")
 
     return run(options, reassign, short=True)
 
@@ -94,6 +116,7 @@ def _move_of(document: dict[str, object]) -> Move:
 
 async def replicas(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     moves = await client.cluster.set_replication_factor(options.stream, options.count)
+    await _note_servers_down(client, _STILL_COUNT)
     _show_moves(output, moves, f"Every partition has {options.count} already.")
 
 

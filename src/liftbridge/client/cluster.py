@@ -222,7 +222,9 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
         """
         await self._call("DrainBroker", cluster_pb2.DrainBrokerRequest(broker=broker, end=end), timeout)
 
-    async def remove(self, broker: str, *, end: bool = False, timeout: float | None = None) -> None:
+    async def remove(
+        self, broker: str, *, end: bool = False, accept_loss: bool = False, timeout: float | None = None
+    ) -> tuple[ElectedLeader, ...]:
         """Begin to remove a server for good: its replicas move to other servers, then its registration ends.
 
         `status` reports the progress. Dead servers can be removed too.
@@ -230,17 +232,24 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
         Args:
             broker: id of the server.
             end: cancel the removal; replicas that have moved do not move back.
+            accept_loss: partitions that no running server has completely continue with the most complete
+                running replica, or begin empty. Without it, they prevent the removal.
+
+        Returns:
+            The partitions that may have lost messages, each with its new leader.
 
         Raises:
             NotFoundError: there is no such server. If an earlier attempt of this call lost its connection,
                 the server counts as removed instead.
         """
-        request = cluster_pb2.RemoveBrokerRequest(broker=broker, end=end)
+        request = cluster_pb2.RemoveBrokerRequest(broker=broker, end=end, accept_loss=accept_loss)
         try:
-            await self._call("RemoveBroker", request, timeout)
+            response = await self._call("RemoveBroker", request, timeout)
         except NotFoundError as error:
             if end or not error.cut_off:
                 raise
+            return ()
+        return tuple(value_of(ElectedLeader, each) for each in response.given_up)
 
     async def rebalance(
         self, *, dry_run: bool = False, end: bool = False, timeout: float | None = None
@@ -271,7 +280,7 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
         Args:
             stream: name of the stream; empty for all streams.
             partitions: numbers of the partitions; empty for all.
-            leader: id of the server that should lead.
+            leader: id of the server that should lead. It becomes the preferred leader, too.
             unclean: if no replica with all committed messages is left, elect `leader` or the most complete
                 replica that can be reached. The messages that it lacks are lost. Requires a stream.
 

@@ -12,7 +12,9 @@ The goals, in this order:
 4. The partitions of one stream are spread over the brokers.
 5. Brokers are the preferred leader of equally many partitions. This moves no data.
 
-A broker that is unavailable or drained gets no replicas, and keeps those that it has.
+A broker that is down or drained gets no replicas, and keeps those that it has until it is removed. Only a
+removal moves a partition that has a replica on a broker that is down: moving its other replicas would not
+restore the lost copy, and might never end. A partition without a leader has no source to copy from.
 
 Invariants:
 - A step improves one goal and worsens none before it, so the plan ends.
@@ -58,8 +60,9 @@ class Layout:
         self._numbers: dict[PartitionKey, int] = {}  # created on demand
         self._stream_of: list[int] = []
         self._replicas: list[tuple[str, ...]] = []
-        self._fixed: set[int] = set()  # moving and paused partitions do not change
-        self._lost: dict[int, list[str]] = {}  # replicas that are moving to dead or removed brokers
+        self._fixed: set[int] = set()  # partitions that only a removal changes
+        self._lost: dict[int, list[str]] = {}  # of moving partitions, the replicas that need another place
+        self._leaderless: set[int] = set()
         self._held: Counter[str] = Counter()
         self._gains: dict[tuple[str, str], int] = {}
         # The partitions by broker and stream.
@@ -68,10 +71,14 @@ class Layout:
         for number, stream in enumerate(streams):
             for partition in stream.partitions:
                 which = len(self._keys)
-                if partition.moving or partition.paused:
+                if partition.moving or partition.paused or not dead.isdisjoint(partition.replicas):
                     self._fixed.add(which)
-                if partition.moving and not self._going.isdisjoint(partition.replicas):
-                    self._lost[which] = [broker for broker in partition.adding if broker in dead]
+                if not partition.leader:
+                    self._fixed.add(which)
+                    self._leaderless.add(which)
+                elif partition.moving and not self._going.isdisjoint(partition.replicas):
+                    needed = self._going.union(partition.adding)
+                    self._lost[which] = [each for each in partition.target if each in dead and each in needed]
                 self._keys.append((stream.stream_id, partition.id))
                 self._stream_of.append(number)
                 self._replicas.append(())
@@ -135,15 +142,27 @@ class Layout:
         """Return a partition of a stream whose replica can move from one broker to another."""
         return next((which for which in self._on[old][stream] if self._may_move(which, old, new)), None)
 
+    def replace(self, where: PartitionKey, broker: str) -> tuple[str, ...]:
+        """Give the replica of a broker to another one, if there is any. Returns the partition's brokers."""
+        which = self._number(where)
+        if broker not in self._replicas[which]:  # it is moving away from there already
+            broker = self._replicas[which][0]
+        if place := self._place_for(which, broker):
+            self._put(which, self._replaced(which, broker, place))
+        return self._replicas[which]
+
+    def _number(self, where: PartitionKey) -> int:
+        if not self._numbers:
+            self._numbers = {key: number for number, key in enumerate(self._keys)}
+        return self._numbers[where]
+
     def resized(self, where: PartitionKey, factor: int, dispensable: Sequence[str]) -> tuple[str, ...]:
         """Place a partition on the given number of brokers. Returns these brokers; fewer if there are not
         enough.
 
         `dispensable` are those of its brokers that it can leave, in this order.
         """
-        if not self._numbers:
-            self._numbers = {key: number for number, key in enumerate(self._keys)}
-        which = self._numbers[where]
+        which = self._number(where)
         for broker in dispensable[: max(0, len(self._replicas[which]) - factor)]:
             self._put(which, tuple(each for each in self._replicas[which] if each != broker))
         while len(self._replicas[which]) < factor and (place := self._place_for(which, "")):
@@ -172,7 +191,7 @@ class Layout:
         for going in sorted(self._going):
             for which in [each for held in self._on[going].values() for each in held]:
                 place = self._place_for(which, going)
-                if place and which not in self._lost:  # those are moving already and are handled below
+                if place and which not in self._lost and which not in self._leaderless:
                     yield self._take({which: self._replaced(which, going, place)})
 
     def _into_racks(self) -> Iterator[Step]:

@@ -2,7 +2,8 @@
 being removed and for an even distribution.
 
 Pure functions of the state. A request is accepted or refused as a whole, with the first error in it. New
-replicas get all messages before old ones are removed (`replicas.py`), so a move cannot lose any.
+replicas get all messages before old ones are removed (`replicas.py`), so a move cannot lose any. A request is
+also refused if the controller would undo it, or if it could not end while a broker is down.
 
 The internal streams follow the size of the cluster by themselves. They get more replicas when brokers join,
 up to a maximum, and fewer when a broker is removed and no other can replace it.
@@ -17,6 +18,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from types import MappingProxyType
 
 from liftbridge.metadata.balance import Layout, Step
 from liftbridge.metadata.broker_operations import UnregisterBroker
@@ -26,11 +28,14 @@ from liftbridge.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.metadata.operations import Operation
 from liftbridge.metadata.replica_operations import Balance, Reassignment, ReassignPartitions
 from liftbridge.metadata.state import ClusterState
+from liftbridge.metadata.validation import CURSORS_STREAM
 
 # Number of replicas that a broker gets at a time, because copying them competes with new messages.
 MOVES_PER_BROKER = 2
 # Number of partitions whose replicas only change their order, which is cheap.
 ORDERS_AT_ONCE = 64
+
+_NO_INTERNAL_STREAMS: Mapping[str, int] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +54,15 @@ class Move:
     before: tuple[str, ...] = ()
 
 
-def placed_by_hand(state: ClusterState, moves: Iterable[Move]) -> list[tuple[Move, Reassignment]]:
-    """Return the moves that change something, each with the reassignment that starts it.
+def placed_by_hand(
+    state: ClusterState, moves: Iterable[Move], own: Mapping[str, int] = _NO_INTERNAL_STREAMS
+) -> list[tuple[Move, Reassignment]]:
+    """Return the moves that change something, each with the reassignment that starts it. `own` is as in
+    `next_moves`.
 
     Raises MetadataError: NOT_FOUND for an unknown stream, partition or broker, INVALID_ARGUMENT for
-        impossible replicas, FAILED_PRECONDITION if a broker takes no replicas.
+        impossible replicas, FAILED_PRECONDITION if a broker takes no replicas, or the move would not last or
+        not end.
     """
     found: dict[tuple[str, int], tuple[Move, Reassignment]] = {}
     for move in moves:
@@ -61,22 +70,30 @@ def placed_by_hand(state: ClusterState, moves: Iterable[Move]) -> list[tuple[Mov
         if (stream.name, partition.id) in found:
             raise invalid(f"partition {partition.id} of stream {stream.name!r} is named twice")
         _check(state, stream, partition, move.replicas)
+        if move.replicas != partition.target:
+            check_not_balancing(state)
+        if len(move.replicas) < len(partition.target):
+            _check_internal(state, stream, len(move.replicas), own)
+        _check_can_end(state, stream, partition, move.replicas)
         found[stream.name, partition.id] = _begun(stream, partition, move.replicas)
     return [each for each in found.values() if each[0].replicas != each[0].before]
 
 
-def resized(state: ClusterState, name: str, factor: int) -> list[tuple[Move, Reassignment]]:
+def resized(
+    state: ClusterState, name: str, factor: int, own: Mapping[str, int] = _NO_INTERNAL_STREAMS
+) -> list[tuple[Move, Reassignment]]:
     """Return the moves that give each partition of a stream the given number of replicas. New replicas go to
     the least loaded brokers. The least needed ones are removed, but neither the leader nor the last complete
-    replica.
+    replica. `own` is as in `next_moves`.
 
     Raises MetadataError: NOT_FOUND; INVALID_ARGUMENT if there are too few brokers, or too few replicas for a
-        commit.
+        commit; FAILED_PRECONDITION if the change would not last or not end.
     """
     stream = state.stream(name)
     if factor < 1:
         raise invalid(f"a partition needs at least one replica, not {factor}")
     _check_commits(stream, factor, f"stream {name!r}")
+    _check_internal(state, stream, factor, own)
     layout = Layout(state.streams.values(), state.brokers.values())
     found = []
     for partition in stream.partitions:
@@ -85,10 +102,35 @@ def resized(state: ClusterState, name: str, factor: int) -> list[tuple[Move, Rea
         if len(replicas) < factor:
             raise invalid(
                 f"partition {partition.id} of stream {name!r} cannot have {factor} replicas: "
-                f"{len(replicas)} brokers take one now; start more, or end the draining of others"
+                f"{len(replicas)} brokers take one now; {_more_brokers(state)}"
             )
+        _check_can_end(state, stream, partition, replicas)
         found.append(_begun(stream, partition, replicas))
     return [each for each in found if each[0].replicas != each[0].before]
+
+
+def abandoned(
+    state: ClusterState, broker: str, partitions: Iterable[tuple[Stream, Partition]]
+) -> tuple[Reassignment, ...]:
+    """Return the reassignments that give each partition without a running replica an empty one, in place of
+    that of a broker."""
+    layout = Layout(state.streams.values(), state.brokers.values())
+    return tuple(
+        Reassignment(
+            stream.stream_id, each.id, each.epoch, layout.replace((stream.stream_id, each.id), broker)
+        )
+        for stream, each in partitions
+        if not any(map(state.registry.alive, each.replicas))
+    )
+
+
+def check_not_balancing(state: ClusterState) -> None:
+    """Raise FAILED_PRECONDITION while the controller places replicas and leaders itself."""
+    if state.balancing:
+        raise _failed(
+            "partitions are being spread evenly, which would undo this; wait with `liftbridge cluster status "
+            "--wait`, or run `liftbridge cluster rebalance --end`"
+        )
 
 
 def is_anything_wanted(state: ClusterState, own: Mapping[str, int]) -> bool:
@@ -146,7 +188,8 @@ def _followed(
             staying = [broker for broker in target if broker not in leaving]
             places = len({*layout.open, *staying})
             count = max(len(staying), min(own[stream.name], places))
-            if count != len(target) and (not partition.moving or len(staying) < len(target)):
+            due = not partition.moving or len(staying) < len(target)
+            if count != len(target) and due and partition.leader:
                 where = stream.stream_id, partition.id
                 yield {where: layout.resized(where, count, [each for each in target if each in leaving])}
 
@@ -156,7 +199,8 @@ def _affordable(
 ) -> tuple[Reassignment, ...]:
     """Return the first steps, as long as no broker gets too many replicas at a time. Later steps depend on
     earlier ones, so the first step that exceeds the limit ends the list."""
-    coming = Counter(broker for partition in partitions.values() for broker in partition.adding)
+    # A move without a leader copies nothing, and must not hold up the others.
+    coming = Counter(broker for each in partitions.values() if each.leader for broker in each.adding)
     wanted: dict[PartitionKey, tuple[str, ...]] = {}
     for step in steps:
         gets = Counter(
@@ -186,11 +230,60 @@ def _check(state: ClusterState, stream: Stream, partition: Partition, replicas: 
         raise invalid(f"{what} can have one replica on each broker only, not {', '.join(replicas)}")
     _check_commits(stream, len(replicas), what)
     for broker in replicas:
-        if broker not in partition.target and not state.registry.record(broker).serves:
-            raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
-                f"broker {broker!r} gets no replica of {what}: it is not running, drained or being removed",
-            )
+        if broker not in partition.target and not (record := state.registry.record(broker)).serves:
+            raise _failed(f"broker {broker!r} gets no replica of {what}: {_unavailable(record)}")
+
+
+def _unavailable(broker: Broker) -> str:
+    """Return why a broker takes no replicas, and the remedy."""
+    if broker.state is BrokerState.REMOVED:
+        return f"{broker.id} was removed"
+    if broker.removing:
+        return f"{broker.id} is being removed, which `liftbridge cluster remove {broker.id} --end` cancels"
+    if broker.drained:
+        return f"{broker.id} is drained, which `liftbridge cluster drain {broker.id} --end` ends"
+    return f"{broker.id} is down, so start it"
+
+
+def _more_brokers(state: ClusterState) -> str:
+    """Return how more brokers can take replicas."""
+    members = (each for each in state.brokers.values() if each.state is not BrokerState.REMOVED)
+    return "; ".join([*(_unavailable(each) for each in members if not each.serves), "add a server"])
+
+
+def _check_internal(state: ClusterState, stream: Stream, replicas: int, own: Mapping[str, int]) -> None:
+    """Refuse fewer replicas for an internal stream than the controller would give it again."""
+    staying = sum(
+        each.state is not BrokerState.REMOVED and not each.removing for each in state.brokers.values()
+    )
+    least = min(own.get(stream.name, 0), staying)
+    if replicas < least:
+        setting = ", and cursors.stream.replication.factor sets the number" * (stream.name == CURSORS_STREAM)
+        raise _failed(
+            f"the servers keep {least} replicas of the internal stream {stream.name!r}, and would add them "
+            f"again; it shrinks by itself when a server is removed{setting}"
+        )
+
+
+def _check_can_end(
+    state: ClusterState, stream: Stream, partition: Partition, replicas: Sequence[str]
+) -> None:
+    """Refuse to give up a running replica if too few of the remaining ones run to commit messages."""
+    down = [each for each in replicas if state.registry.known_dead(each)]
+    gives_up = any(state.registry.alive(each) for each in partition.target if each not in replicas)
+    if (
+        partition.leader
+        and gives_up
+        and len(replicas) - len(down) < min(len(replicas), stream.guarantees.min_isr)
+    ):
+        raise _failed(
+            f"partition {partition.id} of stream {stream.name!r} would have too few running replicas, "
+            f"because {down[0]} is down; start it, or run `liftbridge cluster remove {down[0]}`"
+        )
+
+
+def _failed(text: str) -> MetadataError:
+    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
 
 
 def _check_commits(stream: Stream, replicas: int, what: str) -> None:
@@ -202,7 +295,7 @@ def _check_commits(stream: Stream, replicas: int, what: str) -> None:
     if replicas < required:
         raise invalid(
             f"{replicas} replicas are too few for {what}: its minIsr requires {required} in-sync ones; lower "
-            "minIsr first"
+            f"minIsr first with `liftbridge stream edit {stream.name} --min-isr {replicas}`"
         )
 
 
@@ -221,8 +314,8 @@ def _dispensable(state: ClusterState, partition: Partition) -> list[str]:
 
     def needed(broker: str) -> tuple[bool, bool, bool, int]:
         return (
-            not registry.marked(broker),
             registry.alive(broker),
+            not registry.marked(broker),
             broker in complete,
             -state.load(broker).partitions,
         )

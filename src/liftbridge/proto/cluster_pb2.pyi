@@ -159,16 +159,20 @@ class DrainBrokerResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class RemoveBrokerRequest(_message.Message):
-    __slots__ = ("broker", "end")
+    __slots__ = ("broker", "end", "accept_loss")
     BROKER_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
     broker: str
     end: bool
-    def __init__(self, broker: _Optional[str] = ..., end: bool = ...) -> None: ...
+    accept_loss: bool
+    def __init__(self, broker: _Optional[str] = ..., end: bool = ..., accept_loss: bool = ...) -> None: ...
 
 class RemoveBrokerResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("given_up",)
+    GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
+    given_up: _containers.RepeatedCompositeFieldContainer[ElectedLeader]
+    def __init__(self, given_up: _Optional[_Iterable[_Union[ElectedLeader, _Mapping]]] = ...) -> None: ...
 
 class Move(_message.Message):
     __slots__ = ("stream", "partition", "replicas", "before")

@@ -50,7 +50,7 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
         (members([1, 2, 3], [4]), THREE | brokers(d=(4, ACTIVE)), 0, []),
         # But the first one is to go.
         (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, [Promote(2)]),
-        (members([1, 2], [3]), THREE, 2, []),
+        (members([1], [2, 3]), THREE, 2, []),
         (members([1, 2], [3]), THREE, 3, [Promote(3)]),
         (members([1, 2, 3]), THREE, 0, []),
         # A disk was replaced: the node that it was goes first.
@@ -61,7 +61,15 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
         (members([1, 2], [3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 2, [Demote(2)]),
         (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 3, []),
         # The leader stays, whatever is known of it: it was begun before brokers registered.
-        (members([1, 2]), brokers(b=(2, ACTIVE)), 0, []),
+        (members([1, 2, 3]), brokers(b=(2, ACTIVE), c=(3, ACTIVE)), 0, []),
+        # A removal has left an even number.
+        (members([1, 2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, [Demote(2)]),
+        (members([1, 2, 3, 4]), THREE | brokers(d=(4, ACTIVE)) | drained(b=2), 0, [Demote(2)]),
+        (members([1, 2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, []),
+        # The only voter has a successor whatever the limit is.
+        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 1, [Promote(2)]),
+        # Without the drained one, the dead one would cost the majority.
+        (members([1, 2, 3]), brokers(a=(1, ACTIVE), c=(3, FENCED)) | drained(b=2), 0, [Demote(3)]),
     ],
 )
 def test_next_membership_change_depends_on_registered_brokers(who, registered, most, wanted):
@@ -72,11 +80,16 @@ nodes = st.integers(1, 6)
 
 
 @given(
-    st.sets(nodes), st.sets(nodes), st.dictionaries(nodes, st.sampled_from(BrokerState)), st.integers(0, 4)
+    st.sets(nodes),
+    st.sets(nodes),
+    st.dictionaries(nodes, st.sampled_from(BrokerState)),
+    st.integers(0, 4),
+    st.sets(nodes),
 )
-def test_membership_changes_converge(voters, learners, states, most):
+def test_membership_changes_converge(voters, learners, states, most, marked):
     who = members(voters | {1}, learners - voters - {1})
     registered = brokers(**{f"b{node}": (node, state) for node, state in states.items()})
+    registered = {name: replace(each, drained=each.node_id in marked) for name, each in registered.items()}
     for _ in range(50):
         possible = changes(who, registered, most, own=1)
         if not possible:
@@ -89,12 +102,13 @@ def test_membership_changes_converge(voters, learners, states, most):
         raise AssertionError(f"no end: {who}")
     wanted = {node for node, state in states.items() if state is not REMOVED} | {1}
     assert who.voters | who.learners == wanted
-    if not most or len(voters | {1}) <= most:
-        assert not most or len(who.voters) <= most
-        alive = {node for node in wanted if node == 1 or states[node] in (ACTIVE, BrokerState.DRAINING)}
-        # At most one waits for a companion.
-        odd = len(alive - who.voters) == 1 and len(who.voters) % 2 == 1
-        assert alive <= who.voters or len(who.voters) == most or odd
+    if 1 in marked:
+        return  # the next leader continues
+    assert not most or len(who.voters) <= most
+    alive = {node for node in wanted if node == 1 or states[node] in (ACTIVE, BrokerState.DRAINING)}
+    assert len(who.voters) % 2 == 1 or who.learners - alive
+    # At most one waits for a companion.
+    assert len(alive - who.voters) <= 1 or (most and len(who.voters) + 2 > most)
 
 
 def changed(who: Members, change) -> Members:

@@ -7,7 +7,7 @@ them by itself (`metadata/controller_decisions.py`), even after a change of cont
 be cancelled or repeated at any time.
 
 Invariant: a broker that may lack committed messages becomes a leader only if the operator asks for an unclean
-election.
+election, or accepts the loss when removing a broker.
 
 Tests: tests/clustering/test_draining.py, tests/clustering/test_reassignment.py.
 """
@@ -15,7 +15,7 @@ Tests: tests/clustering/test_draining.py, tests/clustering/test_reassignment.py.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 import trio
@@ -28,9 +28,10 @@ from liftbridge.metadata.broker_operations import Mark, MarkBroker
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import Partition, PartitionKey, Stream
-from liftbridge.metadata.moves import Move, placed_by_hand, resized
+from liftbridge.metadata.moves import Move, abandoned, check_not_balancing, placed_by_hand, resized
 from liftbridge.metadata.operations import AddPartitions
 from liftbridge.metadata.pausing import chosen_partitions
+from liftbridge.metadata.removal import hindrance, lack_of_brokers, refusal, stranded
 from liftbridge.metadata.replica_operations import (
     Balance,
     ChangeLeaders,
@@ -62,6 +63,7 @@ class ClusterAdmin:
     def __init__(self, metadata: Metadata, partitions: Partitions) -> None:
         self._controller = metadata.controller
         self._sessions = metadata.cluster.sessions
+        self._internal_factors = metadata.cluster.internal_factors
         self._transfer = partitions.transfer
         self._readiness = partitions.readiness
         self._streams = partitions.streams
@@ -76,6 +78,9 @@ class ClusterAdmin:
     async def elect(self, stream: str, partitions: Sequence[int], leader: str) -> Sequence[ElectedLeader]:
         """Make a broker the leader of partitions. With "" each partition gets its preferred leader.
 
+        The broker also becomes the preferred leader, because the controller would otherwise move the
+        leadership back.
+
         Arguments:
             stream: the name of the stream. "" means all streams, without the partitions that have no replica
                 on `leader`.
@@ -86,12 +91,19 @@ class ClusterAdmin:
         await self._controller.refresh()
         state = self._controller.state
         _check_leader(state, leader)
-        wanted = {
-            (each.stream_id, partition.id): leader or partition.replicas[0]
+        chosen = {
+            (each.stream_id, partition.id): partition
             for each, partition in _chosen(state, stream, partitions)
-            if partition.leader != (leader or partition.replicas[0])
-            and (stream or not leader or leader in partition.replicas)
+            if stream or not leader or leader in partition.replicas
         }
+        wanted = {
+            where: leader or partition.replicas[0]
+            for where, partition in chosen.items()
+            if partition.leader != (leader or partition.replicas[0])
+        }
+        if leader:
+            check_not_balancing(state)
+            await self._move(lambda state: self._preferring(state, chosen, leader))
         with trio.move_on_after(MOVED_SECONDS):
             # A leader refuses the transfer while another change is in progress, so this repeats.
             while changes := self._possible(wanted):
@@ -101,6 +113,20 @@ class ClusterAdmin:
                 if self._possible(wanted):
                     await trio.sleep(AGAIN_SECONDS)
         return await self._elected(wanted)
+
+    def _preferring(
+        self, state: ClusterState, partitions: Iterable[PartitionKey], leader: str
+    ) -> list[tuple[Move, Reassignment]]:
+        """Return the moves that make a broker the preferred leader of the partitions that it can lead."""
+        if not state.permits(ReassignPartitions(())):
+            return []
+        moves = []
+        for where in partitions:
+            stream = state.stream_by_id(where[0])
+            if stream is not None and not self._hindrance(where, leader):
+                others = (each for each in stream.partitions[where[1]].target if each != leader)
+                moves.append(Move(stream.name, where[1], (leader, *others)))
+        return placed_by_hand(state, moves)
 
     def _possible(self, wanted: Mapping[PartitionKey, str]) -> list[LeaderChange]:
         """Return the remaining changes that are possible now."""
@@ -136,14 +162,14 @@ class ClusterAdmin:
             stream, partition = self._controller.state.stream_by_id(where[0]), self._partition(where)
             if stream is None or partition is None:
                 continue
-            refusal = ""
+            reason = ""
             if not partition.leader or (wish and partition.leader != wish):
-                refusal = self._hindrance(where, wish) or "it could not be changed now; try again"
+                reason = self._hindrance(where, wish) or "it could not be changed now; try again"
             else:
                 streams.setdefault(where[0], []).append(where[1])
             found.append(
                 ElectedLeader(
-                    stream=stream.name, partition=partition.id, leader=partition.leader, refusal=refusal
+                    stream=stream.name, partition=partition.id, leader=partition.leader, refusal=reason
                 )
             )
         with trio.move_on_after(READY_SECONDS):
@@ -161,10 +187,17 @@ class ClusterAdmin:
         if partition is None:
             return "the stream was deleted"
         if not leader:
-            alive = any(map(registry.alive, partition.replicas))
-            return "" if alive else f"none of {', '.join(partition.replicas)}, which hold it, is there"
+            if any(map(registry.alive, partition.replicas)):
+                return ""
+            last = (*partition.elr, *partition.last_known, *partition.replicas)[0]
+            return (
+                f"all of its replicas are down; start {last}, or if it is gone for good, let the partition "
+                f"begin empty with `liftbridge cluster remove {last} --accept-loss`"
+            )
         if leader not in partition.replicas:
             return f"{leader} holds no replica of it"
+        if leader in partition.removing:
+            return f"its replica is moving away from {leader}"
         if registry.marked(leader):
             return f"{leader} is drained or being removed"
         if not registry.alive(leader):
@@ -197,11 +230,13 @@ class ClusterAdmin:
     async def reassign(self, moves: Sequence[Move]) -> Sequence[Move]:
         """Start to move partitions to the given replicas. Returns the moves that have started. They continue
         by themselves."""
-        return await self._move(lambda state: placed_by_hand(state, moves))
+        return await self._move(lambda state: placed_by_hand(state, moves, self._internal_factors))
 
     async def resize(self, stream: str, replication_factor: int) -> Sequence[Move]:
         """Start to change the replication factor of a stream. Returns as `reassign` does."""
-        return await self._move(lambda state: resized(state, stream, replication_factor))
+        return await self._move(
+            lambda state: resized(state, stream, replication_factor, self._internal_factors)
+        )
 
     async def _move(
         self, decide: Callable[[ClusterState], list[tuple[Move, Reassignment]]]
@@ -255,9 +290,42 @@ class ClusterAdmin:
             with trio.move_on_after(MOVED_SECONDS):
                 await self._readiness.wait(stream)
 
-    async def remove(self, broker: str, *, end: bool) -> None:
-        """Start to remove a broker permanently, or keep it with `end`. This continues by itself."""
-        await self._controller.propose(MarkBroker(broker, Mark.REMOVED, end))
+    async def remove(self, broker: str, *, end: bool, accept_loss: bool = False) -> Sequence[ElectedLeader]:
+        """Start to remove a broker permanently, or keep it with `end`. This continues by itself.
+
+        With `accept_loss`, partitions that no running broker has completely get a leader nevertheless: the
+        most complete running replica, or else a new, empty one. Returns these partitions.
+        """
+        given_up: Sequence[ElectedLeader] = ()
+        if accept_loss and not end:
+            given_up = await self._give_up_stranded(broker)
+
+        def operation(state: ClusterState) -> MarkBroker:
+            if not end and stranded(broker, state.streams.values(), state.registry):
+                raise refusal(broker, hindrance(broker, state.streams.values(), state.registry))
+            return MarkBroker(broker, Mark.REMOVED, end)
+
+        await self._controller.change(operation)
+        return given_up
+
+    async def _give_up_stranded(self, broker: str) -> Sequence[ElectedLeader]:
+        """Force an election for the partitions that are lost with a broker. A repeated call continues where
+        an interrupted one stopped."""
+        chosen: dict[PartitionKey, str] = {}
+
+        def operation(state: ClusterState) -> ReassignPartitions | None:
+            # No message is given up for a removal that would be refused for another reason.
+            if reason := lack_of_brokers(broker, state.streams.values(), state.registry):
+                raise refusal(broker, reason)
+            found = stranded(broker, state.streams.values(), state.registry)
+            chosen.update({(stream.stream_id, partition.id): "" for stream, partition in found})
+            changes = abandoned(state, broker, found)
+            return ReassignPartitions(changes) if changes else None
+
+        await self._controller.change(operation)
+        if chosen:
+            await self._sessions.force(chosen.keys())
+        return await self._elected(chosen)
 
     async def rebalance(self, *, dry_run: bool) -> Sequence[Move]:
         """Start to distribute replicas and leaderships evenly. Returns the planned moves. With `dry_run`
@@ -300,10 +368,12 @@ def _chosen(
 def _check_leader(state: ClusterState, leader: str) -> None:
     if not leader:
         return
-    if state.registry.record(leader).marked:
+    if (record := state.registry.record(leader)).marked:
+        state_name, command = ("being removed", "remove") if record.removing else ("drained", "drain")
         raise MetadataError(
             MetadataCode.FAILED_PRECONDITION,
-            f"broker {leader!r} is drained or being removed, and cannot lead; end that first",
+            f"broker {leader!r} is {state_name}, and cannot lead; end that with "
+            f"`liftbridge cluster {command} {leader} --end`",
         )
 
 

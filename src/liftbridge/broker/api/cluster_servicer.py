@@ -76,8 +76,10 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def RemoveBroker(
         self, input_message: cluster_pb2.RemoveBrokerRequest, request: Request
     ) -> cluster_pb2.RemoveBrokerResponse:
-        await self._admin.remove(input_message.broker, end=input_message.end)
-        return cluster_pb2.RemoveBrokerResponse()
+        given_up = await self._admin.remove(
+            input_message.broker, end=input_message.end, accept_loss=input_message.accept_loss
+        )
+        return cluster_pb2.RemoveBrokerResponse(given_up=given_up)
 
     async def Rebalance(
         self, input_message: cluster_pb2.RebalanceRequest, request: Request

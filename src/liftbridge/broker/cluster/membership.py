@@ -5,10 +5,11 @@ becomes a voter when it has the log, up to the maximum number of voters. A node 
 left for good, or has a new node after its disk was replaced.
 
 The number of voters is odd. One more would not let the cluster survive another failure, and a single server
-could change nothing any more when the second one leaves. So learners get their votes in pairs.
+could change nothing any more when the second one leaves. So learners get their votes in pairs, and when
+a removal leaves an even number, one more voter becomes a learner.
 
 A broker that an operator drains or removes should not be the controller. It transfers the leadership to
-another broker, if there is one.
+another broker, if there is one, and its vote to a learner.
 
 Members change one at a time, and each change is committed before the next. `changes` depends only on the
 current state, so a new leader continues where the last one stopped.
@@ -17,6 +18,7 @@ current state, so a new leader continues where the last one stopped.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -52,7 +54,7 @@ class Promote:
 
 @dataclass(frozen=True)
 class Demote:
-    """Make a voter a learner, so that another node can vote."""
+    """Make a voter a learner, so that another node can vote or the number of voters is odd."""
 
     node: NodeId
 
@@ -72,7 +74,7 @@ def changes(
     again.
 
     Arguments:
-        max_voters: the maximum number of voters, 0 for no limit.
+        max_voters: the maximum number of voters, 0 for no limit. An even number counts as one less.
         own: the leader's node, which is never changed.
     """
     present = {
@@ -83,16 +85,43 @@ def changes(
     nodes = members.voters | members.learners
     found: list[Change] = [Remove(node) for node in sorted(nodes - present.keys() - {own})]
     found += [Add(node) for node in sorted(present.keys() - nodes)]
-    waiting = [node for node in sorted(members.learners & present.keys()) if present[node].alive]
-    if not max_voters or len(members.voters) < max_voters:
-        # One that an operator drains or removes will need a successor.
-        staying = [node for node in members.voters if node not in present or not present[node].marked]
-        if len(waiting) > 1 or len(staying) % 2 == 0:
-            found += [Promote(node) for node in waiting]
-    elif waiting:
-        voters = members.voters - {own}
-        found += [Demote(node) for node in sorted(voters & present.keys()) if not present[node].alive]
-    return found
+    staying = {own, *present}
+    votes = _vote_changes(
+        Members(members.voters & staying, members.learners & staying), present, max_voters, own
+    )
+    # A promotion may be what makes a removal possible. Demotions wait until the members are complete.
+    return found + [each for each in votes if isinstance(each, Promote) or not found]
+
+
+def _vote_changes(
+    members: Members, present: Mapping[NodeId, Broker], max_voters: int, own: NodeId
+) -> Sequence[Change]:
+    """Return the promotions or demotions that lead to an odd number of voters, the best first."""
+    count, limit = len(members.voters), max_voters - 1 + max_voters % 2 if max_voters else math.inf
+    marked = {node for node, broker in present.items() if broker.marked}
+    waiting = sorted(
+        (node for node in members.learners & present.keys() if present[node].alive),
+        key=lambda node: (node in marked, node),
+    )
+    others = sorted(members.voters - {own})
+    dead = [node for node in others if not present[node].alive]
+    if count % 2 and count <= limit:
+        if len(waiting) > 1 and count < limit:
+            return [Promote(node) for node in waiting]
+        # A voter that an operator drains or removes needs a successor, or the others a majority without it.
+        leaving = marked & members.voters
+        if leaving and (fresh := [node for node in waiting if node not in marked]):
+            return [Promote(node) for node in fresh]
+        if (waiting and count == limit) or 2 * len(leaving.union(dead)) > count:
+            return [Demote(node) for node in dead]
+        return []
+    if waiting and count < limit:
+        return [Promote(node) for node in waiting]
+    spare = dead + [node for node in others if node in marked and node not in dead]
+    # A marked leader is about to hand over, and a learner that is not alive may be just starting.
+    if not spare and own not in marked and (count > limit or not members.learners):
+        spare = others[::-1]
+    return [Demote(node) for node in spare]
 
 
 def successors(brokers: Iterable[Broker]) -> Sequence[NodeId]:

@@ -5,8 +5,11 @@ Only a few replicas move at a time. The metadata alone determines the next moves
 new controller continues where the last one stopped. The controller computes them in a thread after each
 change, because that involves all partitions.
 
-Invariant: a broker never unregisters itself. It first gives up being the controller (`membership.py`),
-because another voter has to remove its vote.
+Invariants:
+- A broker never unregisters itself. It first gives up being the controller (`membership.py`), because another
+  voter has to remove its vote.
+- A voter is unregistered only if the other running voters are a majority. An operator may stop it at once,
+  and they could otherwise not even remove its vote.
 
 Tests: tests/clustering/test_reassignment.py, tests/clustering/test_broker_removal.py.
 """
@@ -86,8 +89,14 @@ class Reassignments:
         found = await trio.to_thread.run_sync(
             partial(next_moves, streams, brokers, balancing=state.balancing, own=self._own)
         )
-        itself = isinstance(found, UnregisterBroker) and found.broker == self._controller.broker
-        return None if itself else found
+        return None if isinstance(found, UnregisterBroker) and self._is_needed(found.broker) else found
+
+    def _is_needed(self, broker: str) -> bool:
+        """Whether Raft cannot do without a broker yet."""
+        voters = self._controller.consensus.core.members.voters
+        others = [each for each in self._controller.state.brokers.values() if each.id != broker]
+        running = sum(each.alive and each.node_id in voters for each in others)
+        return broker == self._controller.broker or 2 * running <= len(voters)
 
     async def _propose(self, operation: Operation) -> None:
         try:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.partition_health import leaderless_problem
 from liftbridge.broker.partitions.auto_pause import is_idle
 from liftbridge.broker.partitions.leading import PUBLISH_AGAIN
 from liftbridge.broker.partitions.partition import Partition
@@ -124,7 +125,9 @@ class Pausing:
         if until is None:
             return
         if not await self._readiness.wait_led_until(name, partition_id, until):
-            text = f"nobody leads partition {partition_id} of stream {name!r}; start its servers"
+            model = state.partition(name, partition_id)
+            advice = leaderless_problem(state.stream(name), model).advice
+            text = f"nobody leads partition {partition_id} of stream {name!r}; {advice}"
             raise MetadataError(MetadataCode.UNKNOWN, text + PUBLISH_AGAIN)
         # Later publishers do not wait. Otherwise, calls with short deadlines could end each time before the
         # leader has answered, and nobody could publish.

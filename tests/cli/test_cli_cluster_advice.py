@@ -1,0 +1,117 @@
+"""Replacing and removing servers, by running the commands that the errors recommend."""
+
+import re
+import shlex
+
+import grpc
+from calls import create, publish, publish_many, refused
+from cli_support import CONFIG, cli
+from operating import Operator
+from servers import Servers, described, until, values
+
+from liftbridge.proto import api_pb2, cluster_pb2
+
+
+def advised(text: str, words: str) -> list[str]:
+    """The arguments of the command with these words that a message recommends."""
+    commands = [each for each in re.findall(r"`liftbridge ([^`]+)`", text) if words in each]
+    assert commands, text
+    return shlex.split(commands[0])
+
+
+def voters(operator: Operator) -> list[str]:
+    return [each.id for each in operator.Status().brokers if each.votes]
+
+
+def test_dead_server_is_replaced(tmp_path):
+    with Servers(tmp_path, 3, CONFIG) as servers:
+        first = servers[0]
+        api, operator = first.api(), Operator(first)
+        create(api, "orders", replicationFactor=3)
+        publish_many(api, "orders", [b"order"], ackPolicy=api_pb2.ALL)
+        for name in "notes", "paused":
+            create(api, name, partitions=3)
+            for number, server in enumerate(servers.all):
+                operator.ReassignPartitions(
+                    moves=[cluster_pb2.Move(stream=name, partition=number, replicas=[server.server_id])]
+                )
+        cli(first, "cluster", "status", "--wait")
+        for number in range(3):
+            cli(first, "publish", "--stream", "notes", "--partition", str(number), "old")
+        cli(first, "stream", "pause", "paused")
+        servers[2].kill()
+        until(lambda: operator.broker("s2").state == cluster_pb2.FENCED)
+
+        # Every command that meets the dead server names it.
+        with refused(grpc.StatusCode.UNKNOWN, "nobody leads partition 2 of stream 'notes'; start s2"):
+            publish(api, "notes", b"x", partition=2, ackPolicy=api_pb2.ALL)
+        assert "(s2)" in cli(first, "subscribe", "notes", "-p", "2", "--until-end", status=5).err
+        assert "s2 is down" in cli(first, "cluster", "replicas", "notes", "3", status=1).err
+        assert "s2 is down" in cli(first, "cluster", "replicas", "orders", "3").err
+        remove = advised(cli(first, "cluster", "rebalance", "--dry-run").err, "remove")
+        assert advised(cli(first, "cluster", "status", status=10).out, "remove") == remove
+        election = cli(first, "cluster", "elect", "notes", "--unclean", "--yes", status=1).out
+
+        refusal = cli(first, *remove, status=1).err
+        assert "start another server" in refusal
+        assert "complete replica of notes/2, paused/2;" in refusal
+        give_up = advised(refusal, "--accept-loss")
+        assert advised(election, "remove") == give_up
+        # Nothing is given up as long as the removal has another obstacle.
+        assert "start another server" in cli(first, *give_up, status=1).err
+        assert list(described(api, "notes", 2).replicas) == ["s2"]
+
+        servers.join()
+        done = cli(first, *give_up, "--wait")
+        assert re.findall(r"partition (\d) of stream (\w+) continues", done.err) == [
+            ("2", "notes"),
+            ("2", "paused"),
+        ]
+        assert cli(first, "cluster", "status", "--wait").out.startswith("All is well: 3 servers")
+        until(lambda: voters(operator) == ["s0", "s1", "s3"])
+        assert values(servers[3].api(), "orders", 1, readISRReplica=True) == [b"order"]
+        for name in "notes", "paused":
+            cli(first, "publish", "--stream", name, "--partition", "2", "new")
+        read = [
+            cli(first, "subscribe", "notes", "-p", str(n), "--until-end").out.split()[-1] for n in range(3)
+        ]
+        assert read == ["old", "old", "new"]
+
+
+def test_cluster_shrinks_from_three_servers_to_one(tmp_path):
+    with Servers(tmp_path, 3, CONFIG | {"clustering.min.insync.replicas": 2}) as servers:
+        last = servers[1]
+        api, operator = last.api(), Operator(last)
+        create(api, "orders", replicationFactor=3, minIsr=api_pb2.NullableInt32(value=2))
+        publish_many(api, "orders", [b"order"], ackPolicy=api_pb2.ALL)
+        until(lambda: len(described(api, "__cursors").isr) == 3)
+        cli(last, "cursor", "set", "reader", "orders", "0")
+        assert "would add them again" in cli(last, "cluster", "replicas", "__cursors", "1", status=1).err
+
+        cli(last, "cluster", "drain", "s2")
+        for command in ("elect", "--leader", "s2"), ("remove", "s0"):
+            undrain = advised(cli(last, "cluster", *command, status=1).err, "drain")
+        cli(last, *undrain)
+
+        cli(last, *advised(cli(last, "cluster", "remove", "s2", status=1).err, "replicas"))
+        cli(last, "cluster", "remove", "s2", "--wait")
+        assert servers[2].wait_end() == 0
+        until(lambda: len(voters(operator)) == 1)
+
+        # The voter goes next, and is killed as soon as the command allows it.
+        (voter,) = voters(operator)
+        last = servers[1 - int(voter[1])]
+        fewer = advised(cli(last, "cluster", "remove", voter, status=1).err, "replicas")
+        cli(last, *advised(cli(last, *fewer, status=1).err, "edit"))
+        cli(last, *fewer)
+        cli(last, "cluster", "remove", voter, "--wait")
+        servers.named(voter).kill()
+
+        last.stop()
+        last.start()
+        assert cli(last, "cluster", "status", "--wait").out.startswith("All is well: 1 server")
+        assert cli(last, "cursor", "get", "reader", "orders").out.split()[-1] == "0"
+        cli(last, "cursor", "set", "reader", "orders", "1")
+        cli(last, "publish", "--stream", "orders", "--ack", "all", "more")
+        assert values(last.api(), "orders", 2) == [b"order", b"more"]
+        create(last.api(), "new")
