@@ -269,5 +269,14 @@ def test_wrong_values_are_named(tmp_path, values, said):
     assert said in done.stderr
 
 
+def test_the_notes_name_settings_that_the_chart_overrides(tmp_path):
+    config = {"data": {"dir": "/data"}, "clustering.raft.bootstrap.seed": False, "logging.format": "json"}
+    (tmp_path / "values.yaml").write_text(yaml.safe_dump({"config": config}))
+    with kubernetes_api(stateful_set()) as url:
+        options = ("--dry-run=client", "--kube-apiserver", url, "--values", tmp_path / "values.yaml")
+        notes = run("helm", "install", "logs", CHART, "--disable-openapi-validation", *options)
+    assert re.findall(r"WARNING: (\S+) in `config`", notes) == ["data.dir"]
+
+
 def test_helm_has_nothing_to_criticize():
     assert "0 chart(s) failed" in run("helm", "lint", "--strict", CHART)
