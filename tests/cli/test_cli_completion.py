@@ -120,7 +120,7 @@ def test_fish_completes_commands_flags_and_values(folder):
         return [entry.split("\t")[0] for entry in ran.stdout.splitlines()]
 
     assert {"stream", "publish", "completion"} <= set(offered("liftbridge "))
-    assert sorted(offered("liftbridge stream re")) == ["readonly", "resume"]
+    assert sorted(offered("liftbridge stream read")) == ["readers", "readonly"]
     assert sorted(offered("liftbridge stream create --compression ")) == ["lz4", "none", "zstd"]
     assert "--sync-policy" in offered("liftbridge stream create x --sy")
     assert offered("liftbridge subscribe --context ") == ["workshop"]
