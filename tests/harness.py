@@ -43,7 +43,7 @@ TEST_SETTINGS = {
     "busy.polling": "false",
     # Background work would change the state under an assertion. `Operator` runs it on request.
     "clustering.leader.rebalance.enabled": "false",
-    "streams.cleaner.interval": "3650d",
+    "streams.cleaner.interval": "87600h",
 }
 
 _STARTER = Starter()
