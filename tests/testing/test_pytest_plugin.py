@@ -82,6 +82,76 @@ def test_each_test_gets_an_empty_server(tmp_path):
     assert "6 passed" in said, said
 
 
+WORKERS = """
+    import asyncio, threading, time
+    import pytest, trio
+    from liftbridge.client import connect, sync
+
+    def in_threads(address, handler, concurrency=2):
+        with sync.connect(address) as client:
+            client.work("jobs", handler, group="g", concurrency=concurrency, reserve=0)
+
+    def in_one_thread(address, handler):
+        in_threads(address, handler, 1)
+
+    async def on_asyncio(address, handler):
+        async with connect(address) as client:
+            await client.work("jobs", handler, group="g")
+
+    def on_trio(address, handler):
+        trio.run(on_asyncio, address, handler)
+
+    @pytest.mark.parametrize("main", [in_threads, in_one_thread, on_asyncio, on_trio])
+    def test_running_job_finishes(liftbridge, main):
+        liftbridge.client.create_stream("jobs", replication_factor=3, min_isr=2)
+        started, finished = threading.Event(), []
+
+        def handler(job):
+            started.set()
+            time.sleep(0.2)
+            finished.append(job.value)
+
+        for value in (b"first", b"second"):  # the first one is confirmed, and does not come again
+            started.clear()
+            liftbridge.publish("jobs", value)
+            with liftbridge.worker(main, liftbridge.address, handler):
+                assert started.wait(30)
+        assert finished == [b"first", b"second"]
+
+    def test_worker_may_be_stopped_before_it_works(liftbridge):
+        liftbridge.client.create_stream("jobs")
+        with liftbridge.worker(in_threads, liftbridge.address, print):
+            pass
+
+    def test_async_worker_awaits_its_cleanup(liftbridge):
+        cleaned = []
+
+        async def main():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0)
+                cleaned.append(True)
+
+        with liftbridge.worker(main):
+            pass
+        assert cleaned
+
+    def test_failures_of_the_worker_fail_the_test(liftbridge):
+        with pytest.raises(ZeroDivisionError), liftbridge.worker(lambda: 1 / 0):
+            liftbridge.wait_for("results", timeout=0.01)
+        release = threading.Event()
+        with pytest.raises(AssertionError, match="still runs"), liftbridge.worker(release.wait, timeout=0.01):
+            pass
+        release.set()
+"""
+
+
+def test_worker_on_three_replicas_is_stopped_cleanly(tmp_path):
+    said = run_pytest(tmp_path, WORKERS)
+    assert "7 passed" in said, said
+
+
 def test_fixture_works_with_xdist(tmp_path):
     said = run_pytest(tmp_path, TESTS, "-n2", "-k", "plain")
     assert "3 passed" in said, said

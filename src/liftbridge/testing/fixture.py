@@ -8,7 +8,7 @@ Tests: tests/testing/test_pytest_plugin.py.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 
 import anyio
@@ -18,6 +18,7 @@ from liftbridge.client import Client as AsyncClient
 from liftbridge.client.errors import NotFoundError, StreamExistsError
 from liftbridge.client.sync import Ack, Client, Message, Outgoing
 from liftbridge.client.sync_client import run_with
+from liftbridge.testing import workers
 from liftbridge.testing.server import Server
 
 _POLL_SECONDS = 0.01
@@ -74,6 +75,20 @@ class Liftbridge:
             AssertionError: they did not come in time. The text shows what came.
         """
         return run_with(self.client, _wait_for, stream, count, where, timeout)
+
+    def worker(
+        self, main: Callable[..., object], *args: object, timeout: float = 30.0
+    ) -> AbstractContextManager[None]:
+        """Run `main(*args)` in a thread during a `with` block, and stop it cleanly at the end.
+
+        Each `client.work` of this process then returns as after SIGTERM: running jobs finish, and the others
+        stay in the queue. An `async def` runs on asyncio and is cancelled, which also ends subscriptions and
+        members of consumer groups. An exception of `main` is raised at the end of the block.
+
+        Raises:
+            AssertionError: `main` has not returned `timeout` seconds after the end of the block.
+        """
+        return workers.running(partial(main, *args), timeout)
 
 
 class AsyncHelpers:

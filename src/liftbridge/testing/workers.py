@@ -1,0 +1,59 @@
+"""Runs the worker of an application beside a test, and stops it as a service manager would.
+
+Tests: tests/testing/test_pytest_plugin.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from liftbridge.client.queues.sigterm import SIGTERM
+
+
+@contextmanager
+def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
+    """Run `main` in a thread during the block. See `Liftbridge.worker`."""
+    errors: list[BaseException] = []
+
+    def run() -> None:
+        try:
+            result = main()
+            if inspect.iscoroutine(result):
+                asyncio.run(_cancel_on_sigterm(result))
+        except BaseException as error:  # raised in the thread of the test
+            errors.append(error)
+
+    thread = threading.Thread(target=run, name="worker", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        SIGTERM.trigger()
+        try:
+            thread.join(timeout)
+        finally:
+            SIGTERM.received = False
+        # Also after a failure of the block, which often is only the consequence.
+        if errors:
+            raise errors[0]
+        if thread.is_alive():
+            raise AssertionError(
+                f"the worker still runs {timeout:g} s after it was asked to stop; a synchronous worker has to "
+                "return when `client.work` returns"
+            )
+
+
+async def _cancel_on_sigterm(main: Coroutine[Any, Any, object]) -> None:
+    """Cancel once, as Ctrl-C does, so that `finally` blocks can still await their cleanup."""
+    task = asyncio.ensure_future(main)
+    sigterm = asyncio.ensure_future(SIGTERM.wait())
+    await asyncio.wait([task, sigterm], return_when=asyncio.FIRST_COMPLETED)
+    sigterm.cancel()
+    task.cancel()
+    with suppress(asyncio.CancelledError):
+        await task
