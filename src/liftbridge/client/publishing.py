@@ -77,6 +77,7 @@ _REFILLED_BYTES = 1 << 20  # protobuf keeps every value that a request has had w
 _LONGEST_PAUSE = 1.0  # before refused messages are sent again
 _TRUSTED_BYTES = 1 << 20  # servers take requests of 4 MiB unless they are configured otherwise
 _MOST_NUMBERED = 50_000  # messages in flight; servers remember where the last 65,536 of a producer are
+_NUMBERS_POLL_INTERVAL = 1.0
 _Code = api_pb2.PublishAsyncError
 _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.BAD_REQUEST: (PublishError, StatusCode.INVALID_ARGUMENT),
@@ -137,6 +138,7 @@ class Publisher:
         self._settled = Wakeup()  # some messages are settled
         self._refused: list[PublishFuture] = []  # of those in flight, the ones to be sent again
         self._refusal = Wakeup()
+        self._last_refusal = ""  # why messages were sent again since the last ack
         self._trusted = _TRUSTED_BYTES
         self._largest_acked = 0
         self._answered = -math.inf  # when the call to any server has brought an answer last
@@ -147,6 +149,8 @@ class Publisher:
         self._renewing = False  # it is to end, as its token is not valid any more
         self._unacked = Unacked(stream)
         self._numbered = numbered
+        # When to ask again whether the cluster takes numbers, as it does once its upgrade is finished.
+        self._next_numbers_check = math.inf if numbered or policy is AckPolicy.NONE else 0.0
         self._queues: dict[int, PartitionQueue] = {}  # with numbers: by partition
         self._held = 0  # messages in the queues
         self._moving: set[int] = set()  # partitions whose queues have stopped to change servers
@@ -389,6 +393,9 @@ class Publisher:
                     await self._delays.wait(anyio.sleep_forever)
                     raise RpcError(StatusCode.UNAVAILABLE, "the server does not end PublishAsync")
                 await self._wait_for_work()
+            if not self._numbered and anyio.current_time() >= self._next_numbers_check:
+                await self._begin_numbering()
+                continue
             taken = max(self._trusted, self._largest_acked)
             if unsent[0].bytes > taken:
                 await self._send_alone()
@@ -398,6 +405,20 @@ class Publisher:
             else:
                 await call.send(self._take_frames(taken))
             await anyio.lowlevel.checkpoint()
+
+    async def _begin_numbering(self) -> None:
+        """Number the messages from now on if the cluster has begun to take numbers."""
+        if not await self._router.takes_numbers():
+            self._next_numbers_check = anyio.current_time() + _NUMBERS_POLL_INTERVAL
+            return
+        # Messages without a number must not be sent again as numbered ones are.
+        while self._in_flight:
+            await self._settled.wait()
+        self._numbered = True
+        self._refused = []
+        for future in self._unsent:
+            request = future.frame[PREFIX_SIZE:]
+            future.frame = message_prefix(len(request) + FIELDS_SIZE) + request
 
     def _take_frames(self, largest: int) -> bytes:
         """Return the next messages without numbers, which count as sent."""
@@ -540,6 +561,7 @@ class Publisher:
                     self._on_refusal(call, future, response.asyncError)
                 else:
                     self._stored = True
+                    self._last_refusal = ""
                     if self._numbered:
                         self._queues[future.partition].settle(future)
                     del self._in_flight[future.correlation_id]
@@ -594,6 +616,8 @@ class Publisher:
             if leader is not None and not lacks_earlier(refusal):
                 self._router.leader_failed(leader)
             if anyio.current_time() < future.give_up:
+                if not lacks_earlier(refusal):
+                    self._last_refusal = refusal.message
                 self._send_again(future)
                 return
             refusal = UnknownOutcomeError(status, error.message, may_have_run=True)
@@ -604,6 +628,7 @@ class Publisher:
             and (self._at_least_once or passes_soon(refusal))
             and anyio.current_time() < future.give_up
         ):
+            self._last_refusal = refusal.message
             self._send_again(future)
             return
         self._settle(future, None, refusal)
@@ -778,6 +803,8 @@ class Publisher:
     def close(self, reason: str) -> None:
         """Take no more messages; what is not settled fails."""
         self._closed = True
+        if self._last_refusal:
+            reason += f" while the server refused them ({self._last_refusal})"
         if self.outstanding:  # the program has left the block by an exception, and may await no future
             logger.warning(
                 "publisher of stream %r: %d messages have no ack and may be lost, because %s; call `flush` "
