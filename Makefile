@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(wildcard src/liftbridge/*.pxd src/liftbridge/*.pxi src/liftb
 # Tests start servers by the hundred; one that has to compile its modules takes twice as long to come up.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast test-long mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -20,6 +20,7 @@ help:
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
 	@echo "make test    run the tests"
 	@echo "make test-fast  run those that start no processes and are not marked slow, in two minutes"
+	@echo "make test-long  upgrade and roll back a cluster of each released version, at each stage"
 	@echo "make mutants  change MUTANTS='liftbridge.raft.quorum.*' in many ways; the tests must notice (docs/testing.md)"
 	@echo "make torture kills, disk errors and losses of power under the log, for long (docs/testing.md)"
 	@echo "make sim     run clusters under simulated faults, SEEDS=10000 of them, KIND=consensus for the core alone (docs/testing.md)"
@@ -74,6 +75,10 @@ test: $(VENV)/.test
 test-fast: $(VENV)/.test
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal --hypothesis-profile fast \
 	  -m "not server and not slow"
+
+test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
+test-long: $(VENV)/.test
+	$(BIN)/python -m pytest tests/clustering/test_rollback.py
 
 MUTANTS ?= liftbridge.raft.*
 mutants: $(VENV)/.test

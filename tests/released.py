@@ -19,6 +19,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from waiting import until
 
 ROOT = Path(__file__).parents[1]
 RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8"}
@@ -48,6 +49,22 @@ def environment(commit: str = COMMIT) -> dict[str, str]:
             _check_imports(target, found)
             (target / "built").touch()
     return found
+
+
+def assert_refuses(server, version: str) -> None:
+    """A released version does not start on the directory of a stopped server, and changes no data."""
+
+    def stored() -> dict[Path, bytes]:
+        paths = (path for path in server.data_dir.rglob("*") if path.is_file())
+        own = (server.data_dir / "lock", server.data_dir / "nats")  # of the process
+        return {path: path.read_bytes() for path in paths if not any(map(path.is_relative_to, own))}
+
+    before, first_line = stored(), len(server.lines)
+    server.environment = environment(RELEASES[version])
+    server.spawn()
+    assert server.wait_end() != 0
+    until(lambda: "start the version that wrote it" in "".join(server.lines[first_line:]))
+    assert stored() == before
 
 
 def _build(commit: str, target: Path) -> None:

@@ -50,7 +50,7 @@ FILES: Globs = {
     "index": ["streams/*/*/*.index"],
     "note": ["streams/*/*/start", "streams/*/*/compaction", "liftbridge", "boot", "clock", "replicas"],
     "journal": ["metadata/journal-*"],
-    "snapshot": ["metadata/snapshot-*"],
+    "snapshot": ["metadata/snapshot-0*"],
     "partition": ["streams/*/*"],
 }
 VALUE_BYTES = 250

@@ -9,6 +9,7 @@ from calls import create, publish_many
 from cli_support import NOBODY, cli, on_terminal, started
 from servers import Servers, described, until, values
 
+from liftbridge import __version__
 from liftbridge.cli.cluster_moves import moves_in
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.proto import api_pb2
@@ -39,6 +40,7 @@ def test_status_of_a_healthy_cluster_has_two_lines(three):
             if found["streams"] > 1
             else f"All is well: 3 servers, 1 stream, {found['partitions']} partitions.",
             f"{found['controller']} is the controller.",
+            f"All servers run version {__version__}; all features are on, and a rollback is not possible.",
         ]
     assert (found["well"], found["troubled"], found["offline"]) == (True, [], 0)
     assert name in cli(three[0], "stream", "list").out
@@ -69,7 +71,7 @@ def test_drained_server_leads_again_after_the_drain(three):
     assert "s1" not in {described(three[0].api(), name, number).leader for number in range(6)}
     lines = cli(three[0], "cluster", "status").out.splitlines()
     assert lines[0].startswith("All is well")
-    assert lines[2:] == ["s1 is drained; `liftbridge cluster drain s1 --end` lets it lead again."]
+    assert lines[2:-1] == ["s1 is drained; `liftbridge cluster drain s1 --end` lets it lead again."]
 
     assert three[1].stop() == 0
     found = status(three, exit_status=10)

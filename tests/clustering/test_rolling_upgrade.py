@@ -34,7 +34,7 @@ def test_an_upgrade_under_load_loses_no_acked_message(tmp_path):
             traffic.wait_acked(MORE)
             assert findings(servers, traffic) == []
         # Ids of messages are known in streams that began after the upgrade.
-        create(servers.any_api(), "feature", natsAcks=api_pb2.NullableBool(value=True))  # finishes it
+        Operator(servers[0]).FinishUpgrade()
         create(servers.any_api(), "new", replicationFactor=3)
         for stream, duplicates in ((STREAM, False), ("new", True)):
             with servers.client(servers.leader_of(stream)) as api:

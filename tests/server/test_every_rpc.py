@@ -178,6 +178,10 @@ ROWS = {
     "/liftbridge.cluster.Cluster/DrainBroker": operators(
         cluster.DrainBrokerRequest(broker="one"), "DrainBroker", status=IMPOSSIBLE
     ),
+    "/liftbridge.cluster.Cluster/FinishUpgrade": operators(cluster.FinishUpgradeRequest(), "FinishUpgrade"),
+    "/liftbridge.cluster.Cluster/HoldUpgrade": operators(
+        cluster.HoldUpgradeRequest(), "HoldUpgrade", status=IMPOSSIBLE
+    ),
     # The client that may read gets as far as the second right.
     "/liftbridge.queue.Queue/Work": Row(
         queue.WorkRequest(sequence=1, open=queue.Open(**QUEUE, worker="w")),

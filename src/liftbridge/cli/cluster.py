@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.cli import cluster_moves
 from liftbridge.cli.cluster_status import brokers, hint_at_brokers, status_command, wait_until_done
+from liftbridge.cli.cluster_upgrade import add_upgrade
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, counted, note, plain
@@ -76,6 +77,7 @@ def parser() -> argparse.ArgumentParser:
     elect = actions.add_parser("elect", help="have partitions led by their preferred leaders, or by another")
     _add_elect(elect)
     _add_placing(actions)
+    add_upgrade(actions)
     return top
 
 

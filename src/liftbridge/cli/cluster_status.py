@@ -2,7 +2,7 @@
 
 The first line and the exit status say whether somebody has to act. What an operator has requested, such as a
 drained broker or a reassignment, is shown and is no problem. Only problems are listed below, so a healthy
-cluster takes two lines, whatever its size.
+cluster takes three lines, whatever its size.
 
 Tests: tests/cli/test_cli_health.py.
 """
@@ -16,6 +16,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from liftbridge.bench.progress import ProgressBar
+from liftbridge.cli.cluster_upgrade import describe_upgrade, describe_versions, upgrade_document
 from liftbridge.cli.deferred import anyio, lc
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, counted, listed, plain
@@ -32,8 +33,8 @@ _FLAWS = {
     "ids_forgotten": "forgotten message ids",
 }
 
-# Problems that are over, or last as long as the load. Nobody can wait for their end.
-_PAST = ("nats_gap", "ids_forgotten")
+# Problems that are over, or last as long as the load or a wrong clock. Nobody can wait for their end.
+_PAST = ("nats_gap", "ids_forgotten", "clock_skew")
 
 LOOK_SECONDS = 0.5
 """Between two looks at something that is under way."""
@@ -87,6 +88,7 @@ def _broker_document(broker: BrokerStatus) -> dict[str, object]:
         "votes": broker.votes,
         "controller": broker.controller,
         "feature_level": broker.feature_level,
+        "version": broker.version or None,
         "hindrance": broker.hindrance or None,
         "problems": [problem_document(problem) for problem in broker.problems],
         "notices": list(broker.notices),
@@ -218,10 +220,19 @@ def _under_way(found: ClusterStatus) -> Iterator[str]:
         yield f"{counted(found.moving, 'partition')} {verb} moving."
     if found.rebalancing:
         yield "Partitions are being spread evenly; `liftbridge cluster rebalance --end` begins no more moves."
-    levels = {broker.feature_level for broker in found.brokers if broker.state is not lc.BrokerState.FENCED}
-    if len(levels) > 1:
+
+
+def _versions(found: ClusterStatus) -> Iterator[str]:
+    """Yield the versions of the servers, and the state of their upgrade."""
+    if found.upgrade is None:  # the answering server is too old to know
         behind = [broker.id for broker in found.brokers if broker.feature_level == found.feature_level]
-        yield f"An upgrade is under way: {listed(behind)} run an older version than others."
+        if len(behind) < len(found.brokers):
+            yield f"An upgrade is under way: {listed(behind)} run an older version than others."
+    elif found.upgrade.finished:
+        yield f"{describe_versions(found.brokers)}; all features are on, and a rollback is not possible."
+    else:
+        yield f"{describe_versions(found.brokers)}."
+        yield from describe_upgrade(found.upgrade)
 
 
 def _show(output: Output, found: ClusterStatus, wrong: Sequence[str]) -> None:
@@ -244,7 +255,7 @@ def _show(output: Output, found: ClusterStatus, wrong: Sequence[str]) -> None:
         output.line(f"The check of the stored messages is at {100 * checked // stored}%.")
     for text in _problems_of_servers(found):
         output.line(text)
-    for text in _under_way(found):
+    for text in (*_under_way(found), *_versions(found)):
         output.line(text)
     if found.troubled:
         output.line("")
@@ -326,6 +337,7 @@ def _status_document(found: ClusterStatus, *, well: bool) -> dict[str, object]:
         "moving": found.moving,
         "rebalancing": found.rebalancing,
         "feature_level": found.feature_level,
+        "upgrade": None if found.upgrade is None else upgrade_document(found.upgrade),
         "troubled": [
             {
                 "stream": partition.stream,

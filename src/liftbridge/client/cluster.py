@@ -22,6 +22,7 @@ from liftbridge.client.cluster_history import HistoryCalls
 from liftbridge.client.cluster_mirrors import MirrorCalls
 from liftbridge.client.cluster_queues import QueueCalls
 from liftbridge.client.cluster_streams import StreamCalls
+from liftbridge.client.cluster_upgrades import UpgradeCalls, UpgradeStatus, upgrade_status_of
 from liftbridge.client.errors import NotFoundError
 from liftbridge.proto import cluster_pb2
 
@@ -169,6 +170,8 @@ class ClusterStatus:
     """Whether replicas are being spread evenly; more moves may begin."""
     failing: int = 0
     """Partitions with a leader that cannot store or read messages."""
+    upgrade: UpgradeStatus | None = None
+    """None if the answering server runs a release before 0.4.0."""
 
     def broker(self, server: str) -> BrokerStatus | None:
         """Return the server with this id, or None if the cluster has none."""
@@ -199,7 +202,7 @@ class ElectedLeader:
     """Why the leader did not change; empty if it did."""
 
 
-class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, ErasureCalls):
+class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, ErasureCalls, UpgradeCalls):
     """The operator API, as `client.cluster`.
 
     Every method takes a timeout in seconds and raises the errors that `Client` describes. If the state of the
@@ -360,7 +363,8 @@ def _status_of(found: Any) -> ClusterStatus:
         for broker in found.brokers
     )
     troubled = tuple(value_of(PartitionStatus, each, problems=problems_of(each)) for each in found.troubled)
-    return value_of(ClusterStatus, found, brokers=brokers, troubled=troubled)
+    upgrade = upgrade_status_of(found.upgrade) if found.HasField("upgrade") else None
+    return value_of(ClusterStatus, found, brokers=brokers, troubled=troubled, upgrade=upgrade)
 
 
 def _moves_of(response: Any) -> tuple[Move, ...]:

@@ -333,6 +333,8 @@ class Cluster(_Facade[cluster.Cluster]):
     contents = _blocking(cluster.Cluster.contents)
     drain = _blocking(cluster.Cluster.drain)
     remove = _blocking(cluster.Cluster.remove)
+    finish_upgrade = _blocking(cluster.Cluster.finish_upgrade)
+    hold_upgrade = _blocking(cluster.Cluster.hold_upgrade)
     rebalance = _blocking(cluster.Cluster.rebalance)
     elect = _blocking(cluster.Cluster.elect)
     reassign = _blocking(cluster.Cluster.reassign)

@@ -57,6 +57,20 @@ QUEUES_LEVEL = 4
 # From this level on, streams may be mirrors.
 MIRRORS_LEVEL = 4
 
+# The releases that have raised the level, by their levels.
+_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
+
+# What operators miss below a level. Guarantees need it in effect, and features only need it usable.
+_GUARANTEES = {
+    COMPARISON_LEVEL: "comparison of the logs before a restarted replica leads",
+    NUMBERS_LEVEL: "exactly-once publishing and the direct path",
+}
+_FEATURES = {
+    3: "editing and purging streams",
+    4: "deduplication by message id, work queues, mirrors, erasing messages, several subjects per stream",
+    5: "the additions of 0.4.0 to work queues, mirrors and restores",
+}
+
 # Every version supports the operations that are not listed.
 _LEVELS: dict[type[object], int] = {
     MarkBroker: 1,
@@ -132,6 +146,17 @@ def check_support(level: int, brokers: Iterable[Broker], feature: str = "this") 
                 f"broker {broker.id!r} runs a version of liftbridge that does not know {feature} yet "
                 f"(feature level {broker.feature_level}, needed is {level}); start a newer one there first"
             )
+
+
+def first_release_with(level: int) -> str:
+    """Return the version of the first release that supports a level, or "" for a future one."""
+    return next((version for supported, version in _RELEASES.items() if supported >= level), "")
+
+
+def disabled_features(in_effect: int, usable: int) -> list[str]:
+    """Describe what is off in a cluster with these levels (`ClusterState`), for people."""
+    guarantees = [text for level, text in _GUARANTEES.items() if level > in_effect]
+    return guarantees + [text for level, text in _FEATURES.items() if level > usable]
 
 
 def supported_level(brokers: Iterable[Broker]) -> int:

@@ -113,6 +113,7 @@ class ClusterState:
         self._brokers = Brokers()
         self._feature_level = 0
         self._inherited_level = 0  # of the last release without explicit upgrades, or of the first broker
+        self._upgraded_index = 0
         self._balancing = False
 
     @property
@@ -164,6 +165,11 @@ class ClusterState:
         supported = supported_level(self.brokers.values())
         inherited = supported if supported < EXPLICIT_UPGRADE_LEVEL else self._inherited_level
         return max(self._feature_level, inherited)
+
+    @property
+    def upgraded_index(self) -> int:
+        """Index of the last operation that raised the level that all brokers support; 0 if none is known."""
+        return self._upgraded_index
 
     def in_effect(self, level: int) -> bool:
         """Whether the formats and operations of a feature level may be used. This never becomes false."""
@@ -308,8 +314,12 @@ class ClusterState:
         is_first, before = not self.brokers, supported_level(self.brokers.values())
         record = self._brokers.apply(index, operation)
         after = supported_level(self.brokers.values())
-        if after >= EXPLICIT_UPGRADE_LEVEL and (is_first or before < EXPLICIT_UPGRADE_LEVEL):
-            self._inherited_level = after if is_first else before
+        if is_first and after >= EXPLICIT_UPGRADE_LEVEL:
+            self._inherited_level = after
+        elif after > before and after >= EXPLICIT_UPGRADE_LEVEL:
+            self._upgraded_index = index
+            if before < EXPLICIT_UPGRADE_LEVEL:
+                self._inherited_level = before
         return record
 
     def snapshot(self) -> bytes:
@@ -323,6 +333,7 @@ class ClusterState:
             brokers=self._brokers.encode(),
             feature_level=self._feature_level,
             inherited_level=self._inherited_level,
+            upgraded_index=self._upgraded_index,
             balancing=self._balancing,
             deletions=[
                 internal_pb2.NotedDeletion(name=name, index=index) for name, index in self._deletions.items()
@@ -361,6 +372,7 @@ class ClusterState:
         restored._changed = dict.fromkeys([*restored._deleted, *restored._by_id], message.applied_index)
         restored._feature_level = message.feature_level
         restored._inherited_level = message.inherited_level
+        restored._upgraded_index = message.upgraded_index
         restored._balancing = message.balancing
         # Assign everything at once, so that no state is half restored.
         self.__dict__.update(restored.__dict__)

@@ -12,6 +12,12 @@ class ClusterServicer(purerpc.Servicer):
     async def RemoveBroker(self, input_message):
         raise NotImplementedError()
 
+    async def FinishUpgrade(self, input_message):
+        raise NotImplementedError()
+
+    async def HoldUpgrade(self, input_message):
+        raise NotImplementedError()
+
     async def Rebalance(self, input_message):
         raise NotImplementedError()
 
@@ -96,6 +102,24 @@ class ClusterServicer(purerpc.Servicer):
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.RemoveBrokerRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.RemoveBrokerResponse,
+            )
+        )
+        service_obj.add_method(
+            "FinishUpgrade",
+            self.FinishUpgrade,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.FinishUpgradeRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.FinishUpgradeResponse,
+            )
+        )
+        service_obj.add_method(
+            "HoldUpgrade",
+            self.HoldUpgrade,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.HoldUpgradeRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.HoldUpgradeResponse,
             )
         )
         service_obj.add_method(
@@ -291,6 +315,22 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.RemoveBrokerRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.RemoveBrokerResponse,
+            )
+        )
+        self.FinishUpgrade = self._client.get_method_stub(
+            "FinishUpgrade",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.FinishUpgradeRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.FinishUpgradeResponse,
+            )
+        )
+        self.HoldUpgrade = self._client.get_method_stub(
+            "HoldUpgrade",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.HoldUpgradeRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.HoldUpgradeResponse,
             )
         )
         self.Rebalance = self._client.get_method_stub(

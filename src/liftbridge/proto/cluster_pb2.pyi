@@ -117,7 +117,7 @@ class PartitionStatus(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., leader: _Optional[str] = ..., replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., eligible: _Optional[_Iterable[str]] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., min_isr: _Optional[int] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing")
+    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing", "upgrade")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +131,7 @@ class StatusResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     REBALANCING_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
+    UPGRADE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     controller: str
     brokers: _containers.RepeatedCompositeFieldContainer[BrokerStatus]
@@ -144,7 +145,46 @@ class StatusResponse(_message.Message):
     feature_level: int
     rebalancing: bool
     failing: int
-    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ...) -> None: ...
+    upgrade: UpgradeStatus
+    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ..., upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
+
+class UpgradeStatus(_message.Message):
+    __slots__ = ("finished", "feature_level", "rollback_version", "outdated", "held", "finish_time", "disabled")
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    ROLLBACK_VERSION_FIELD_NUMBER: _ClassVar[int]
+    OUTDATED_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    FINISH_TIME_FIELD_NUMBER: _ClassVar[int]
+    DISABLED_FIELD_NUMBER: _ClassVar[int]
+    finished: bool
+    feature_level: int
+    rollback_version: str
+    outdated: _containers.RepeatedScalarFieldContainer[str]
+    held: bool
+    finish_time: int
+    disabled: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, finished: bool = ..., feature_level: _Optional[int] = ..., rollback_version: _Optional[str] = ..., outdated: _Optional[_Iterable[str]] = ..., held: bool = ..., finish_time: _Optional[int] = ..., disabled: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class FinishUpgradeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class FinishUpgradeResponse(_message.Message):
+    __slots__ = ("upgrade",)
+    UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    upgrade: UpgradeStatus
+    def __init__(self, upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
+
+class HoldUpgradeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class HoldUpgradeResponse(_message.Message):
+    __slots__ = ("upgrade",)
+    UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    upgrade: UpgradeStatus
+    def __init__(self, upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
 
 class DrainBrokerRequest(_message.Message):
     __slots__ = ("broker", "end")

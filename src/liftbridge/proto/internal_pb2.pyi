@@ -520,6 +520,28 @@ class FinishUpgrade(_message.Message):
     level: int
     def __init__(self, level: _Optional[int] = ...) -> None: ...
 
+class UpgradeRequest(_message.Message):
+    __slots__ = ("hold", "seal", "override_hold")
+    HOLD_FIELD_NUMBER: _ClassVar[int]
+    SEAL_FIELD_NUMBER: _ClassVar[int]
+    OVERRIDE_HOLD_FIELD_NUMBER: _ClassVar[int]
+    hold: bool
+    seal: int
+    override_hold: bool
+    def __init__(self, hold: bool = ..., seal: _Optional[int] = ..., override_hold: bool = ...) -> None: ...
+
+class UpgradeReport(_message.Message):
+    __slots__ = ("held", "format_version", "remaining_seconds", "error")
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    held: bool
+    format_version: int
+    remaining_seconds: float
+    error: str
+    def __init__(self, held: bool = ..., format_version: _Optional[int] = ..., remaining_seconds: _Optional[float] = ..., error: _Optional[str] = ...) -> None: ...
+
 class BrokerRecord(_message.Message):
     __slots__ = ("broker", "incarnation", "broker_epoch", "addresses", "rack", "feature_level", "ended", "state", "node_id", "drained", "removing")
     BROKER_FIELD_NUMBER: _ClassVar[int]
@@ -740,7 +762,7 @@ class NotedDeletion(_message.Message):
     def __init__(self, name: _Optional[str] = ..., index: _Optional[int] = ...) -> None: ...
 
 class ClusterSnapshot(_message.Message):
-    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions", "inherited_level")
+    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions", "inherited_level", "upgraded_index")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
@@ -751,6 +773,7 @@ class ClusterSnapshot(_message.Message):
     BALANCING_FIELD_NUMBER: _ClassVar[int]
     DELETIONS_FIELD_NUMBER: _ClassVar[int]
     INHERITED_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    UPGRADED_INDEX_FIELD_NUMBER: _ClassVar[int]
     version: int
     applied_index: int
     streams: _containers.RepeatedCompositeFieldContainer[StreamState]
@@ -761,7 +784,8 @@ class ClusterSnapshot(_message.Message):
     balancing: bool
     deletions: _containers.RepeatedCompositeFieldContainer[NotedDeletion]
     inherited_level: int
-    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., inherited_level: _Optional[int] = ...) -> None: ...
+    upgraded_index: int
+    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., inherited_level: _Optional[int] = ..., upgraded_index: _Optional[int] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("stream", "partition", "cursor_id", "offset", "stream_id", "after_deletion")

@@ -110,6 +110,7 @@ OURS: dict[str, tuple[str, Callable[[Config], object], object]] = {
     "clustering.rejoin": ("2027", lambda c: c.clustering.rejoin, "2027"),
     "clustering.session.timeout": ("10s", lambda c: c.clustering.session_timeout, 10_000_000_000),
     "clustering.leader.rebalance.enabled": ("false", lambda c: c.clustering.leader_rebalance_enabled, False),
+    "clustering.upgrade.finish.delay": ("90s", lambda c: c.clustering.upgrade_finish_delay, 90_000_000_000),
     "clustering.stop.wait": ("90s", lambda c: c.clustering.stop_wait, 90_000_000_000),
     "external.addresses": (
         "[a=b:1, c=d:2]",

@@ -47,6 +47,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._data = parts.data
         self._controller = parts[Metadata].controller
         self._admin = ClusterAdmin(parts[Metadata], parts[Partitions])
+        self._upgrade = parts[Metadata].upgrade
         self._quotas = parts[Quotas].publishing
         self._erasing = erasing
         self._explaining = explaining
@@ -60,7 +61,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def Status(
         self, input_message: cluster_pb2.StatusRequest, request: Request
     ) -> cluster_pb2.StatusResponse:
-        return await describe_cluster(self._controller, self._data.cluster_id, self._health)
+        return await describe_cluster(self._controller, self._data.cluster_id, self._health, self._upgrade)
 
     async def DescribeStreams(
         self, input_message: cluster_pb2.DescribeStreamsRequest, request: Request
@@ -72,6 +73,18 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> cluster_pb2.DrainBrokerResponse:
         await self._admin.drain(input_message.broker, end=input_message.end)
         return cluster_pb2.DrainBrokerResponse()
+
+    async def FinishUpgrade(
+        self, input_message: cluster_pb2.FinishUpgradeRequest, request: Request
+    ) -> cluster_pb2.FinishUpgradeResponse:
+        await self._upgrade.finish()
+        return cluster_pb2.FinishUpgradeResponse(upgrade=await self._upgrade.status())
+
+    async def HoldUpgrade(
+        self, input_message: cluster_pb2.HoldUpgradeRequest, request: Request
+    ) -> cluster_pb2.HoldUpgradeResponse:
+        await self._upgrade.hold()
+        return cluster_pb2.HoldUpgradeResponse(upgrade=await self._upgrade.status())
 
     async def RemoveBroker(
         self, input_message: cluster_pb2.RemoveBrokerRequest, request: Request

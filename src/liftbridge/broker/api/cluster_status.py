@@ -14,12 +14,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+import trio
+
 from liftbridge.broker.api.server_health import MAX_LISTED, SILENT, ServerHealth, write_problem
+from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partition_health import metadata_problem
 from liftbridge.metadata.brokers import Broker, BrokerState
 from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.features import replicates_paused
+from liftbridge.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
 from liftbridge.metadata.model import Partition, Stream
 from liftbridge.metadata.partition_problems import PartitionProblem, with_problems
 from liftbridge.metadata.removal import hindrance
@@ -41,7 +44,7 @@ class _Row:
 
 
 async def describe_cluster(
-    controller: Controller, cluster_id: uuid.UUID | None, server_health: ServerHealth
+    controller: Controller, cluster_id: uuid.UUID | None, server_health: ServerHealth, upgrade: UpgradeManager
 ) -> cluster_pb2.StatusResponse:
     """Return the response. Without a controller, it shows the last state that this server knew."""
     state, core = controller.state, controller.consensus.core
@@ -49,7 +52,14 @@ async def describe_cluster(
     with suppress(MetadataError):
         await controller.refresh(NEWEST_SECONDS)
         deciding = core.leader
-    health, silent = await server_health.of_all()
+    upgrade_status = cluster_pb2.UpgradeStatus()
+
+    async def describe_upgrade() -> None:
+        upgrade_status.CopyFrom(await upgrade.status())
+
+    async with trio.open_nursery() as nursery:  # both may have to wait for a server that hangs
+        nursery.start_soon(describe_upgrade)
+        health, silent = await server_health.of_all()
     brokers = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
     response = cluster_pb2.StatusResponse(
         cluster_id=str(cluster_id or ""),
@@ -59,6 +69,7 @@ async def describe_cluster(
         rebalancing=state.balancing,
         feature_level=min((broker.feature_level for broker in brokers), default=0),
         failing=sum(each.failing for each in health.values()),
+        upgrade=upgrade_status,
     )
     held: Counter[str] = Counter()
     led: Counter[str] = Counter()
@@ -78,6 +89,7 @@ async def describe_cluster(
             votes=broker.node_id in core.members.voters,
             controller=broker.node_id == deciding,
             feature_level=broker.feature_level,
+            version=_version_of(broker, health.get(broker.id)),
             hindrance=hindrance(broker.id, state.streams.values(), state.registry) if broker.removing else "",
         )
         if broker.id in health:
@@ -90,7 +102,6 @@ async def describe_cluster(
             )
             entry.stored_bytes = health[broker.id].stored_bytes
             entry.checked_bytes = health[broker.id].checked_bytes
-            entry.version = health[broker.id].version
             entry.notices.extend(health[broker.id].notices)
             entry.quotas.extend(health[broker.id].quotas)
         elif broker.id in silent and broker.alive:
@@ -102,6 +113,14 @@ async def describe_cluster(
             )
     _describe_problems(response, state, health, controller.broker)
     return response
+
+
+def _version_of(broker: Broker, health: cluster_pb2.BrokerHealth | None) -> str:
+    """Return the version that a broker reports, or else the one that its feature level indicates. All
+    releases before 0.4.0 report 0.1.0."""
+    if health is not None and broker.feature_level >= EXPLICIT_UPGRADE_LEVEL:
+        return health.version
+    return first_release_with(broker.feature_level)
 
 
 def _state_of(broker: Broker) -> cluster_pb2.BrokerState:

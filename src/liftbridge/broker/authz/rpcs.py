@@ -141,6 +141,8 @@ CLUSTER_RPCS = {
         "Status",
         "DrainBroker",
         "RemoveBroker",
+        "FinishUpgrade",
+        "HoldUpgrade",
         "Rebalance",
         "ElectLeaders",
         "ReassignPartitions",

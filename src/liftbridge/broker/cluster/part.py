@@ -15,6 +15,7 @@ from liftbridge.broker.cluster.cluster import Cluster
 from liftbridge.broker.cluster.nats_paths import NATS_PATH, NatsPaths
 from liftbridge.broker.cluster.sessions import LocalPartitions
 from liftbridge.broker.cluster.stop_wait import STOPS, StopWait
+from liftbridge.broker.cluster.upgrade import UPGRADE, UpgradeManager
 from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.part import Storage
 from liftbridge.broker.metadata.controller import Controller
@@ -30,13 +31,16 @@ class Metadata(Part):
     Attributes:
         cluster: the place of this server among the others.
         stop_wait: lets this server stop when the others can do without it.
+        upgrade: finishes or holds an upgrade.
     """
 
     controller: Controller
     stop_wait: StopWait
+    upgrade: UpgradeManager
     _is_open = False
 
     def __init__(self, parts: Parts) -> None:
+        self._config, self._data = parts.config, parts.data
         connections = parts[Connections]
         self.cluster = cluster = Cluster(parts)
         connections.rpc.add([cluster.peers.service], starting=True)
@@ -58,7 +62,13 @@ class Metadata(Part):
         cluster = self.cluster
         self.controller = await cluster.open()
         self.stop_wait = StopWait(cluster, self.controller)
-        cluster.answers |= {NATS_PATH: self._nats_paths.answer, STOPS: self.stop_wait.answer}
+        delay = self._config.clustering.upgrade_finish_delay / 1e9
+        self.upgrade = UpgradeManager(self.controller, self._data, cluster.ask_any, delay)
+        cluster.answers |= {
+            NATS_PATH: self._nats_paths.answer,
+            STOPS: self.stop_wait.answer,
+            UPGRADE: self.upgrade.answer,
+        }
         self._is_open = True
 
     async def join(self, partitions: LocalPartitions, storage: Storage) -> None:
@@ -72,6 +82,7 @@ class Metadata(Part):
             )
         )
         self.tasks.start_soon(self._nats_paths.run)
+        self.tasks.start_soon(self.upgrade.run)
 
     async def close(self) -> None:
         if self._is_open:

@@ -117,6 +117,7 @@ class ClusteringConfig:
         values.duration_between(MIN_SESSION_SECONDS, MAX_SESSION_SECONDS), MIN_SESSION_SECONDS * SECOND
     )
     leader_rebalance_enabled: bool = _option(values.boolean(), True)
+    upgrade_finish_delay: int = _option(values.duration(TIMEOUT), 24 * 60 * MINUTE)
     raft_snapshot_retain: int = _option(values.integer(), 2)
     raft_snapshot_threshold: int = _option(values.integer(), 8192)
     raft_cache_size: int = _option(values.integer(), 512)

@@ -2,6 +2,7 @@
 
 - `identity.py` locks the directory and stores the server id and the cluster. `identity_recovery.py` finds the
   identity in the metadata when that file is lost.
+- `format_version.py` keeps out releases that would misread the directory.
 - `part.py` starts what watches the disk and the clock.
 - `boot_marker.py` tells whether the machine may have lost power since the last run.
 - `clock.py` detects jumps of the machine's clock.

@@ -36,6 +36,7 @@ from liftbridge.broker.datadir.durable_files import (
     replace_file,
     write_all,
 )
+from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
 from liftbridge.broker.datadir.revision import server_id_in
 from liftbridge.proto import internal_pb2
 
@@ -56,14 +57,22 @@ class DataDirectoryError(Exception):
 
 class DataDirectory:
     """An open and locked data directory. `open` creates it, and `close` releases the lock. `cluster_id` is
-    None until the server has created or joined a cluster."""
+    None until the server has created or joined a cluster. `format_version` is the one that it had when it
+    was opened."""
 
     def __init__(
-        self, path: Path, lock: int, server_id: str, cluster_id: uuid.UUID | None, hook: StepHook
+        self,
+        path: Path,
+        lock: int,
+        server_id: str,
+        cluster_id: uuid.UUID | None,
+        format_version: int,
+        hook: StepHook,
     ) -> None:
         self.path = path
         self.server_id = server_id
         self.cluster_id = cluster_id
+        self.format_version = format_version
         self._lock = lock
         self._hook = hook
 
@@ -81,7 +90,10 @@ class DataDirectory:
             check_server_id(configured_id)
         try:
             make_directory(path)
+            format_version = read_format_version(path)
             lock = _take_lock(path)
+        except NewerFormatError as error:
+            raise DataDirectoryError(str(error)) from error
         except OSError as error:
             raise DataDirectoryError(
                 f"data directory {path} cannot be used: {error}; give this server another one with --data-dir"
@@ -91,7 +103,7 @@ class DataDirectory:
         except BaseException:
             os.close(lock)
             raise
-        return cls(path, lock, server_id, cluster_id, hook)
+        return cls(path, lock, server_id, cluster_id, format_version, hook)
 
     def join_cluster(self, cluster_id: uuid.UUID) -> None:
         """Store the cluster of this server durably. It cannot be changed later.

@@ -58,7 +58,14 @@ from liftbridge.metadata import operations
 from liftbridge.metadata.broker_operations import RegisterBroker
 from liftbridge.metadata.brokers import BrokerState
 from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import FEATURE_LEVEL, check_level, check_support, level_of, supported_level
+from liftbridge.metadata.features import (
+    EXPLICIT_UPGRADE_LEVEL,
+    FEATURE_LEVEL,
+    check_level,
+    check_support,
+    level_of,
+    supported_level,
+)
 from liftbridge.metadata.model import NO_MORE, Guarantees, Mirror, Stream, StreamSettings
 from liftbridge.metadata.operations import (
     CreateStream,
@@ -191,6 +198,7 @@ class Controller:
                 send or _nobody,
                 options,
                 replay_seconds=lambda: metadata.replay_seconds,
+                needs_snapshot=metadata.needs_snapshot,
             )
             await consensus.start()
         except BaseException:
@@ -661,6 +669,7 @@ class _Metadata:
         self.replay_seconds = 0.0
         self._directory = directory
         self._recent: OrderedDict[int, _Applied] = OrderedDict()
+        self._snapshot_level = 0  # the feature level of the latest snapshot
         self._complete_after = 0  # `_recent` has all operations after this index
 
     def outcome_at(self, index: int) -> Outcome:
@@ -708,8 +717,14 @@ class _Metadata:
             self._complete_after, _ = self._recent.popitem(last=False)
         return applied
 
+    def needs_snapshot(self) -> bool:
+        """Whether the level in effect has yet to be stored in a snapshot, where it makes a release that does
+        not support it exit before it opens a log. Higher levels have `datadir/format_version.py` for that."""
+        return self._snapshot_level < self.state.feature_level < EXPLICIT_UPGRADE_LEVEL
+
     def snapshot(self) -> bytes:
         """Return the whole metadata."""
+        self._snapshot_level = self.state.feature_level
         return self.state.snapshot()
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -725,6 +740,7 @@ class _Metadata:
                 "copy"
             )
         self._complete_after = self.state.applied_index
+        self._snapshot_level = self.state.feature_level
         for restored in self.restored:
             restored()
 

@@ -16,6 +16,7 @@ journal-<20 digits>    header, then records; the digits are the index of the ent
 snapshot-<20 digits>   the state after the entry of that index
     header: magic, version u32, cluster UUID, index u64, term u64, members length u32, state length u64,
             CRC-32C u32 of these and of the rest; then the members, then the state
+    The file with the highest possible index is not a snapshot (`datadir/format_version.py`).
 ```
 
 Data that is stored together is one record, because a record is stored completely or not at all. If a vote and
@@ -36,6 +37,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from liftbridge._log import crc32c
+from liftbridge.broker.datadir.format_version import BARRIER_INDEX
 from liftbridge.raft import (
     Entry,
     EntryKind,
@@ -176,7 +178,7 @@ def listed(directory: Path, prefix: str) -> dict[int, Path]:
     found = {}
     for path in directory.glob(prefix + "?" * 20):
         digits = path.name.removeprefix(prefix)
-        if digits.isascii() and digits.isdigit():
+        if digits.isascii() and digits.isdigit() and int(digits) != BARRIER_INDEX:
             found[int(digits)] = path
     return dict(sorted(found.items()))
 

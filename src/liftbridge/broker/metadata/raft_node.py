@@ -133,6 +133,7 @@ class RaftNode:
         send: Callable[[Message], None],
         options: Options | None = None,
         replay_seconds: Callable[[], float] = lambda: 0.0,
+        needs_snapshot: Callable[[], bool] = lambda: False,
     ) -> None:
         """Arguments:
         send: passes a message on to another node. It may lose the message and does not block.
@@ -144,6 +145,7 @@ class RaftNode:
         self._send = send
         self._options = options or Options()
         self._replay_seconds = replay_seconds
+        self._needs_snapshot = needs_snapshot
         self._replay_before = 0.0  # the replay time at the last snapshot
         self._snapshot_seconds = 0.0  # the duration of the last snapshot
         self._turn = trio.Lock()
@@ -311,7 +313,8 @@ class RaftNode:
                 for ready in taken:
                     await self._finish(ready)
                 self._pump()
-                if (self.journal.snapshot_due or self._replay_is_long) and not self._queue:
+                is_due = self.journal.snapshot_due or self._replay_is_long or self._needs_snapshot()
+                if is_due and not self._queue:
                     await self._take_snapshot()
                     self._pump()
             self._give_up_lost_proposals()

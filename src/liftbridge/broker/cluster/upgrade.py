@@ -1,0 +1,319 @@
+"""Finishes an upgrade, or holds it so that a rollback stays possible.
+
+An upgrade is open while this release supports a higher feature level than the one in effect. Finishing it has
+two steps. First each running server stores the new format version, which keeps the previous release out of
+its data directory. Then `FinishUpgrade` puts the level into effect. In the other order, a follower could
+receive data in a new format before it has heard of the level. If the second step fails, the servers retry it.
+
+The metadata cannot record a hold, because the previous release has to replay the journal after a rollback. So
+each server keeps the hold in its file `upgrade`, together with the time at which it saw that all servers were
+upgraded.
+
+Invariants:
+- Only an operator can finish an upgrade unless every server has answered that it has no hold.
+- Servers are sealed and held in the order of their ids, so the first one decides between concurrent requests.
+
+Tests: tests/cli/test_cli_upgrade.py, tests/clustering/test_rollback.py.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import trio
+
+from liftbridge import __version__
+from liftbridge.broker.datadir.durable_files import replace_file
+from liftbridge.broker.datadir.format_version import store_format_version
+from liftbridge.broker.datadir.identity import DataDirectory
+from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.metadata.brokers import Broker, BrokerState
+from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.metadata.features import FEATURE_LEVEL, disabled_features, first_release_with
+from liftbridge.metadata.operation_format import decode_message
+from liftbridge.metadata.operations import FinishUpgrade
+from liftbridge.proto import cluster_pb2
+from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
+
+UPGRADE = "cluster.upgrade"
+UPGRADE_FILE = "upgrade"
+POLL_INTERVAL = 1.0
+REQUEST_TIMEOUT = 2.0
+# An upgrade that became due while the servers were down must not finish before an operator can hold it.
+STARTUP_GRACE_SECONDS = 600.0
+
+logger = logging.getLogger("liftbridge.cluster")
+
+
+@dataclass(frozen=True)
+class _Progress:
+    """The content of the file `upgrade`.
+
+    Attributes:
+        held: whether an operator holds the upgrade.
+        index: `ClusterState.upgraded_index` when `since` was taken. A rollback and a new upgrade change it.
+        since: when this server saw that all servers were upgraded, in seconds since the epoch.
+    """
+
+    held: bool = False
+    index: int = -1
+    since: float = 0.0
+
+
+class UpgradeManager:
+    """This server's part in an upgrade. Create it before any log is opened, and call `run`.
+
+    Arguments:
+        ask: sends a request to a broker, which may be this one.
+        delay: seconds between the upgrade of the last server and the automatic finish.
+
+    The public methods raise MetadataError.
+    """
+
+    def __init__(
+        self,
+        controller: Controller,
+        data: DataDirectory,
+        ask: Callable[[str, str, bytes], Awaitable[bytes]],
+        delay: float,
+    ) -> None:
+        self._controller, self._state = controller, controller.state
+        self._data_dir, self._ask, self._delay = data.path, ask, delay
+        self._format = data.format_version
+        self._attempted_format = -1
+        self._progress = _Progress() if self._finished else _read_progress(data.path / UPGRADE_FILE)
+        self._grace_end = trio.current_time() + min(delay, STARTUP_GRACE_SECONDS)
+        self._lock = trio.Lock()
+        self._follow_level()
+        controller.subscribe(lambda *_: self._follow_level(), self._follow_level)
+        controller.prepare_upgrade = self._prepare
+
+    @property
+    def _finished(self) -> bool:
+        return self._state.in_effect(FEATURE_LEVEL)
+
+    def _brokers(self) -> list[Broker]:
+        brokers = (each for each in self._state.brokers.values() if each.state is not BrokerState.REMOVED)
+        return sorted(brokers, key=lambda broker: broker.id)
+
+    def _outdated(self) -> list[str]:
+        return [broker.id for broker in self._brokers() if broker.feature_level < FEATURE_LEVEL]
+
+    # -- requests of operators
+
+    async def status(self) -> cluster_pb2.UpgradeStatus:
+        """Describe the upgrade, as far as the servers answer."""
+        state = self._state
+        reports = [] if self._finished else list((await self._reports()).values())
+        status = cluster_pb2.UpgradeStatus(finished=self._finished, feature_level=state.feature_level)
+        if self._finished:
+            return status
+        status.outdated.extend(self._outdated())
+        status.disabled.extend(disabled_features(state.feature_level, state.usable_level))
+        if not _any_sealed(reports):
+            status.rollback_version = first_release_with(state.usable_level)
+            status.held = any(report.held for report in reports)
+        if not status.held and not status.outdated:
+            status.finish_time = time.time_ns() + int(_remaining(reports) * 1e9)
+        return status
+
+    async def finish(self) -> None:
+        """Finish the upgrade now, even if it is held or a server is down."""
+        await self._controller.refresh()
+        if self._finished:
+            return
+        if outdated := self._outdated():
+            raise _refusal(
+                f"the upgrade cannot be finished while {', '.join(outdated)} run an older release; upgrade "
+                "them first, or remove those that are gone for good with `liftbridge cluster remove`"
+            )
+        reports = await self._reports()
+        if silent := [each.id for each in self._brokers() if each.alive and each.id not in reports]:
+            raise _refusal(f"the upgrade was not finished: no answer from {', '.join(silent)}; try again")
+        await self._seal(reports, UpgradeRequest(seal=FEATURE_LEVEL, override_hold=True))
+        await self._controller.propose(FinishUpgrade(FEATURE_LEVEL))
+
+    async def hold(self) -> None:
+        """Keep the upgrade open until an operator finishes it."""
+        reports = await self._reports()
+        for broker in reports:
+            if self._finished or _any_sealed(reports.values()):
+                break
+            reports[broker] = await self._request(broker, UpgradeRequest(hold=True))
+        if self._finished or _any_sealed(reports.values()):
+            raise _refusal(
+                f"there is no upgrade to hold: the cluster uses the formats of liftbridge {__version__} "
+                "already, and cannot go back to an earlier release"
+            )
+
+    # -- finishing without an operator
+
+    async def _prepare(self, level: int, feature: str) -> None:
+        """Seal the servers because a user has asked for a feature, unless the upgrade may be held."""
+        reports = await self._reports()
+        if obstacle := self._obstacle(reports):
+            raise _refusal(
+                f"the upgrade to liftbridge {__version__} has to be finished for {feature}, but {obstacle}. "
+                "`liftbridge cluster upgrade finish` finishes it, which rules out a rollback"
+            )
+        logger.info("finishing the upgrade because a client has asked for a feature that needs it")
+        await self._seal(reports, UpgradeRequest(seal=level, override_hold=_any_sealed(reports.values())))
+
+    def _obstacle(self, reports: dict[str, UpgradeReport]) -> str:
+        """Return why only an operator may finish the upgrade, or ""."""
+        if _any_sealed(reports.values()):
+            return ""
+        if any(report.held for report in reports.values()):
+            return "an operator holds it"
+        silent = [broker.id for broker in self._brokers() if broker.id not in reports]
+        return f"there is no answer from {', '.join(silent)}" if silent else ""
+
+    async def run(self) -> None:
+        """Finish the upgrade when it is due. Returns when it is finished."""
+        was_open, logged = not self._finished, ""
+        while not self._finished:
+            try:
+                await self._note_upgrade()
+                await self._finish_if_due()
+            except MetadataError as error:
+                if error.text != logged:
+                    logger.warning("%s", logged := error.text)
+            await trio.sleep(POLL_INTERVAL)
+        if was_open and self._progress != _Progress():
+            logger.info("the upgrade to liftbridge %s is finished; a rollback is not possible", __version__)
+        with suppress(OSError):
+            await trio.Path(self._data_dir / UPGRADE_FILE).unlink()
+
+    async def _note_upgrade(self) -> None:
+        """Start the delay when the last server has been upgraded."""
+        index = self._state.upgraded_index
+        if not self._brokers() or self._outdated() or index == self._progress.index:
+            return
+        async with self._lock:
+            await self._store_progress(replace(self._progress, index=index, since=time.time()))
+        logger.info(
+            "all servers run liftbridge %s, and a rollback is possible until the upgrade is finished; "
+            "`liftbridge cluster status` shows when that happens",
+            __version__,
+        )
+
+    async def _finish_if_due(self) -> None:
+        own = self._report()
+        is_due = self._controller.is_leader and not own.held and not own.remaining_seconds
+        if not (is_due or _any_sealed([own])) or not self._brokers() or self._outdated():
+            return
+        reports = await self._reports()
+        if _any_sealed(reports.values()):
+            await self.finish()
+        elif not self._obstacle(reports) and not _remaining(reports.values()):
+            await self._seal(reports, UpgradeRequest(seal=FEATURE_LEVEL))
+            await self._controller.propose(FinishUpgrade(FEATURE_LEVEL))
+
+    # -- requests to the servers
+
+    async def _reports(self) -> dict[str, UpgradeReport]:
+        """Return the reports of the upgraded servers that answer, in the order of their ids."""
+        reports = {self._controller.broker: self._report()}
+
+        async def collect(broker: str) -> None:
+            with suppress(MetadataError):
+                reports[broker] = await self._request(broker, UpgradeRequest())
+
+        async with trio.open_nursery() as nursery:
+            for broker in self._brokers():
+                if broker.feature_level >= FEATURE_LEVEL and broker.id not in reports:
+                    nursery.start_soon(collect, broker.id)
+        return dict(sorted(reports.items()))
+
+    async def _seal(self, brokers: Iterable[str], request: UpgradeRequest) -> None:
+        """Have servers store the new format version."""
+        for broker in brokers:
+            if (await self._request(broker, request)).format_version < request.seal:
+                raise _refusal("the upgrade was not finished, because an operator has just held it")
+
+    async def _request(self, broker: str, request: UpgradeRequest) -> UpgradeReport:
+        with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):
+            report = UpgradeReport.FromString(await self._ask(broker, UPGRADE, request.SerializeToString()))
+            if report.error:
+                raise _refusal(f"server {broker}: {report.error}")
+            return report
+        raise _refusal(f"server {broker} does not answer a request about the upgrade; try again")
+
+    # -- this server
+
+    async def answer(self, payload: bytes) -> bytes:
+        """Carry out the request of a server, and return the report of this one."""
+        request = decode_message(UpgradeRequest, payload, "a request about an upgrade")
+        try:
+            async with self._lock:
+                if request.hold and self._format < FEATURE_LEVEL:
+                    await self._store_progress(replace(self._progress, held=True))
+                elif request.seal > self._format and (request.override_hold or not self._progress.held):
+                    self._store_format(request.seal)
+        except MetadataError as error:
+            return UpgradeReport(error=error.text).SerializeToString()
+        return self._report().SerializeToString()
+
+    def _report(self) -> UpgradeReport:
+        progress = self._progress
+        elapsed = time.time() - progress.since if progress.index == self._state.upgraded_index else 0
+        remaining = max(self._delay - elapsed, self._grace_end - trio.current_time(), 0)
+        return UpgradeReport(held=progress.held, format_version=self._format, remaining_seconds=remaining)
+
+    def _follow_level(self) -> None:
+        """Keep the format version at the level in effect, for a server that has joined or was not sealed."""
+        version = max(self._format, self._state.feature_level, 1)
+        if version > self._attempted_format:
+            self._attempted_format = version
+            try:
+                self._store_format(version)
+            except MetadataError as error:
+                logger.error("%s; do not start an earlier release on this directory", error.text)  # noqa: TRY400
+
+    def _store_format(self, version: int) -> None:
+        # This blocks the event loop, once per upgrade, so that no partition writes in the meantime.
+        try:
+            store_format_version(self._data_dir, version)
+        except OSError as error:
+            raise _refusal(f"the format version cannot be stored in {self._data_dir}: {error}") from error
+        self._format = version
+
+    async def _store_progress(self, progress: _Progress) -> None:
+        path = self._data_dir / UPGRADE_FILE
+        try:
+            await trio.to_thread.run_sync(replace_file, path, json.dumps(asdict(progress)).encode())
+        except OSError as error:
+            raise _refusal(f"{path} cannot be written: {error}") from error
+        self._progress = progress
+
+
+def _read_progress(path: Path) -> _Progress:
+    try:
+        stored = json.loads(path.read_bytes())
+        return _Progress(bool(stored["held"]), int(stored["index"]), float(stored["since"]))
+    except FileNotFoundError:
+        return _Progress()
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        logger.warning("%s cannot be read, so the upgrade is held in case it was: %s", path, error)
+        return _Progress(held=True)
+
+
+def _any_sealed(reports: Iterable[UpgradeReport]) -> bool:
+    """Whether a server has the new format version, so that finishing has begun."""
+    return any(report.format_version >= FEATURE_LEVEL for report in reports)
+
+
+def _remaining(reports: Iterable[UpgradeReport]) -> float:
+    """Return the seconds until the upgrade is due on all servers."""
+    return max(report.remaining_seconds for report in reports)
+
+
+def _refusal(text: str) -> MetadataError:
+    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)

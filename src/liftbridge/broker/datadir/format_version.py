@@ -1,0 +1,72 @@
+"""Stores the format version of a data directory, which keeps out releases that would misread it.
+
+The format version is the feature level that a server needs to open the directory. The file `format` has it in
+its first line, and the first release that supports it in the second, so that an older one can name it.
+
+Releases before 0.4.0 do not read that file. They do load the metadata snapshot with the highest index before
+they open any log, and exit if its header has an unknown version. So from format version 5 on, the directory
+also has a barrier: a snapshot header with the highest possible index. Lower levels need none, because those
+releases refuse a real snapshot with a level that they do not support (`broker/metadata/controller.py`).
+
+Invariant: the format version never decreases, and is on disk before anything that needs it.
+
+The calls block. Tests: tests/broker/datadir/test_format_version.py.
+"""
+
+from __future__ import annotations
+
+import struct
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from liftbridge import __version__
+from liftbridge.broker.datadir.durable_files import replace_file
+from liftbridge.broker.datadir.reserve import write_with_reserve
+from liftbridge.metadata.features import EXPLICIT_UPGRADE_LEVEL, FEATURE_LEVEL, first_release_with
+
+FORMAT_FILE = "format"
+BARRIER_INDEX = 10**20 - 1
+BARRIER_FILE = f"metadata/snapshot-{BARRIER_INDEX}"
+# Earlier releases take a file that is shorter than a snapshot header for damaged, and skip it.
+_BARRIER = struct.Struct("<8sI500x")
+
+
+class NewerFormatError(Exception):
+    """A newer release has written the directory. The text names it."""
+
+
+def read_format_version(data_dir: Path) -> int:
+    """Return the format version of a directory, or 0 if the file is missing or damaged.
+
+    Raises NewerFormatError, and OSError.
+    """
+    path = data_dir / FORMAT_FILE
+    try:
+        number, *release = path.read_text(errors="replace").split()
+        version = int(number)
+    except (FileNotFoundError, ValueError):
+        return 0
+    if version > FEATURE_LEVEL:
+        needed = f"liftbridge {release[0]}" if release else "the release that wrote it"
+        raise NewerFormatError(
+            f"data directory {data_dir} has format version {version} (see {path}), and liftbridge "
+            f"{__version__} supports versions up to {FEATURE_LEVEL}. Nothing was changed; start {needed} or "
+            "a newer one"
+        )
+    return version
+
+
+def store_format_version(data_dir: Path, version: int) -> None:
+    """Store a format version durably, and repair its files if they are damaged. Raises OSError."""
+    if version >= EXPLICIT_UPGRADE_LEVEL:
+        _store(data_dir, BARRIER_FILE, _BARRIER.pack(b"LBSNAPSH", version))
+    _store(data_dir, FORMAT_FILE, f"{version}\n{first_release_with(version)}\n".encode())
+
+
+def _store(data_dir: Path, name: str, content: bytes) -> None:
+    path = data_dir / name
+    with suppress(FileNotFoundError):
+        if path.read_bytes() == content:
+            return
+    write_with_reserve(data_dir, partial(replace_file, path, content))

@@ -1,0 +1,163 @@
+"""The end of an upgrade: what finishes it, what holds it, and what the previous release does afterwards.
+
+tests/clustering/test_rollback.py does that with three servers under load.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from datetime import timedelta
+
+import pytest
+import released
+from cli_support import cli
+from harness import Server
+from servers import Servers, until
+
+from liftbridge import __version__
+from liftbridge.client import AckPolicy, RpcError, sync
+
+pytestmark = pytest.mark.timeout(900)  # the released versions may have to be built first
+
+
+@contextlib.contextmanager
+def started_with(tmp_path, version):
+    """A server of a released version with a message in the stream `s`, and a client."""
+    server = Server(tmp_path, {"cursors.stream.partitions": 1})
+    server.environment = released.environment(released.RELEASES[version])
+    with server, sync.connect(server.address) as client:
+        client.create_stream("s")
+        client.publish("s", b"before")
+        yield server, client
+
+
+def restart(server, version=None):
+    """Restart with a released version, or with this one."""
+    assert server.stop() == 0
+    server.environment = released.environment(released.RELEASES[version]) if version else {}
+    server.start()
+
+
+def values(client, stream):
+    with client.subscribe(stream, start="earliest", stop="latest") as messages:
+        return [message.value for message in messages]
+
+
+def test_new_cluster_has_nothing_to_finish_and_keeps_old_releases_out(tmp_path):
+    with Server(tmp_path) as server:
+        assert f"runs version {__version__}; all features are on" in cli(server, "cluster", "status").out
+        assert "is finished" in cli(server, "cluster", "upgrade", "finish").out
+        assert "no upgrade to hold" in cli(server, "cluster", "upgrade", "hold", status=1).err
+        server.stop()
+        for version in released.RELEASES:
+            released.assert_refuses(server, version)
+
+
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
+    with started_with(tmp_path, version) as (server, client):
+        restart(server)
+        client.create_stream("new")
+        # So many small writes make the segment allocate space ahead.
+        sent = [b"%d" % number for number in range(300)]
+        for value in sent:
+            client.publish("new", value, headers={"Nats-Msg-Id": value}, ack_policy=AckPolicy.ALL)
+        client.set_cursor("kept", "s", 0, 0)
+        with client.consumer("group", streams=["s"], start="earliest") as consumer:
+            next(consumer)
+        status = cli(server, "cluster", "status").out
+        assert f"rollback to version {version} is still possible" in status
+        assert "The upgrade finishes at" in status and "exactly-once publishing" in status
+        server.kill()
+        server.environment = released.environment(released.RELEASES[version])
+        server.start()
+        assert (values(client, "s"), values(client, "new")) == ([b"before"], sent)
+        assert client.fetch_cursor("kept", "s", 0) == 0
+
+
+def test_request_for_a_new_feature_finishes_the_upgrade_unless_it_is_held(tmp_path):
+    with started_with(tmp_path, "0.2.0") as (server, client):
+        restart(server)
+        assert "is held" in cli(server, "cluster", "upgrade", "hold").out
+        server.config["clustering.upgrade.finish.delay"] = "100ms"
+        restart(server)
+        with pytest.raises(RpcError, match=r"an operator holds it. `liftbridge cluster upgrade finish`"):
+            client.create_stream("two", ["a", "b"])
+        client.cluster.edit_stream("s", retention_max_age=timedelta(days=1))  # the old release knows that
+        (document,) = cli(server, "cluster", "status", "--json").documents
+        assert (document["upgrade"]["held"], document["upgrade"]["finish_time"]) == (True, None)
+        del server.config["clustering.upgrade.finish.delay"]
+        restart(server, "0.2.0")
+        restart(server)
+        assert client.cluster.status().upgrade.held
+        (server.data_dir / "upgrade").unlink()
+        restart(server)
+        client.create_stream("two", ["a", "b"])
+        assert client.cluster.status().upgrade.finished
+        server.kill()
+        released.assert_refuses(server, "0.2.0")
+
+
+def test_upgrade_finishes_by_itself_and_an_open_publisher_begins_to_number(tmp_path):
+    with started_with(tmp_path, "0.2.0") as (server, client), client.publisher("s") as publisher:
+        publisher.send(b"x").result()
+        server.config["clustering.upgrade.finish.delay"] = "100ms"
+        restart(server)
+
+        def is_numbered():
+            with contextlib.suppress(RpcError):  # the first message may go to the old process
+                publisher.send(b"x").result()
+            (segment,) = [
+                path for path in server.data_dir.glob("streams/*/0/*.log") if b"before" in path.read_bytes()
+            ]
+            return "producer=" in cli(None, "log", "dump", str(segment.parent)).out
+
+        until(is_numbered)
+        assert client.cluster.status().upgrade.finished
+
+
+def test_directory_of_the_last_release_keeps_out_the_ones_before_it(tmp_path):
+    """0.3.0 has written producer numbers and message ids, and nothing that stops 0.2.0."""
+    with started_with(tmp_path, "0.3.0") as (server, client):
+        restart(server)
+        server.kill()
+        for version in ("0.1.0", "0.2.0"):
+            released.assert_refuses(server, version)
+        server.environment = released.environment(released.RELEASES["0.3.0"])
+        server.start()
+        assert values(client, "s") == [b"before"]
+
+
+def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
+    servers = Servers(tmp_path, 3)
+    for server in servers.all:
+        server.environment = released.environment(released.RELEASES["0.2.0"])
+    first, second, third = servers.all
+    with servers, sync.connect(first.address) as client:
+        restart(third)
+        assert "s0 and s1 run an older version" in cli(third, "cluster", "upgrade", "hold").out
+        assert f"0.2.0 on s0 and s1; {__version__} on s2" in cli(third, "cluster", "status", "--wait").out
+        assert "older release" in cli(third, "cluster", "upgrade", "finish", status=1).err
+        restart(first)
+        restart(second)
+        with pytest.raises(RpcError, match="an operator holds it"):
+            client.create_stream("two", ["a", "b"])
+        # The only server that knows of the hold is down.
+        assert third.stop() == 0
+        with pytest.raises(RpcError, match="no answer from s2"):
+            client.create_stream("two", ["a", "b"])
+        until(lambda: client.cluster.status().broker("s2").state.value == "fenced")
+        cli(first, "cluster", "upgrade", "finish")
+        client.create_stream("two", ["a", "b"])
+        third.start()
+        third.kill()
+        released.assert_refuses(third, "0.2.0")
+
+
+def test_interrupted_finish_is_resumed(tmp_path):
+    with started_with(tmp_path, "0.3.0") as (server, client):
+        restart(server)
+        client.cluster.hold_upgrade()
+        (server.data_dir / "format").write_text("5\n0.4.0\n")
+        restart(server)
+        until(lambda: client.cluster.status().upgrade.finished)

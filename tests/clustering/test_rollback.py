@@ -1,0 +1,138 @@
+"""Three servers are upgraded under load and go back to each released version, at each stage of the upgrade.
+
+`make test` runs a few combinations, and `make test-long` all of them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import signal
+import threading
+
+import pytest
+import released
+from calls import create
+from operating import Operator
+from servers import Servers, described, messages, until
+
+from liftbridge.client import AckPolicy, LiftbridgeError, sync
+
+STAGES = ("midway", "upgraded", "finished")
+SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
+REPRESENTATIVE = {("0.2.0", "upgraded", "kill"), ("0.3.0", "finished", "kill")}
+MORE = 30  # messages that have to be acked in each stream before the next step
+
+
+class Load:
+    """A Python client per stream that publishes with ids and, where servers take them, producer numbers."""
+
+    def __init__(self, servers):
+        self.acked = {}  # by stream, the values by offset
+        self._servers = servers
+        self._threads = []
+        self._over = threading.Event()
+
+    def add(self, stream):
+        create(self._servers.any_api(), stream, replicationFactor=3)
+        self.acked[stream] = {}
+        self._threads.append(threading.Thread(target=self._publish, args=(stream,)))
+        self._threads[-1].start()
+
+    def _publish(self, stream):
+        with sync.connect(*(server.address for server in self._servers.all)) as client:
+            for number in itertools.count():
+                if self._over.wait(0.005):
+                    return
+                value = b"%d" % number
+                headers = {"Nats-Msg-Id": value}
+                with contextlib.suppress(LiftbridgeError):  # servers stop all the time
+                    ack = client.publish(stream, value, headers=headers, ack_policy=AckPolicy.ALL, timeout=1)
+                    # A second ack for an offset means that the first message was lost.
+                    self.acked[stream].setdefault(ack.offset, []).append(value)
+
+    def wait(self):
+        """Wait until all replicas are in sync, and more messages are acked."""
+        for stream, acked in self.acked.items():
+            wanted = len(acked) + MORE
+            until(lambda stream=stream: len(described(self._servers.any_api(), stream).isr) == 3)
+            until(lambda acked=acked, wanted=wanted: len(acked) >= wanted)
+
+    def check(self):
+        """Every replica serves every acked message."""
+        self.wait()
+        for stream, server in itertools.product(self.acked, self._servers.all):
+            acked = dict(self.acked[stream])
+            stored = until(
+                lambda: messages(server.api(), stream, max(acked) + 1, readISRReplica=True)  # noqa: B023
+            )
+            assert {offset: [stored[offset].value] for offset in acked} == acked, (stream, server.server_id)
+
+    def close(self):
+        self._over.set()
+        for thread in self._threads:
+            thread.join()
+
+
+def stop(servers, how):
+    for server in servers:
+        server.process.send_signal(SIGNALS[how])
+    for server in servers:
+        assert server.wait_end() == (0 if how == "stop" else -signal.SIGKILL)
+
+
+def start(servers, environment):
+    for server in servers:
+        server.environment = environment
+        server.spawn()
+    for server in servers:
+        server.wait_up()
+
+
+def combinations():
+    for each in itertools.product(released.RELEASES, STAGES, SIGNALS):
+        skip = each not in REPRESENTATIVE and not os.environ.get("LIFTBRIDGE_TEST_LONG_SCENARIOS")
+        yield pytest.param(*each, marks=pytest.mark.skipif(skip, reason="`make test-long` runs it"))
+
+
+@pytest.mark.timeout(900)  # the released version may have to be built first
+@pytest.mark.parametrize(("version", "stage", "how"), list(combinations()))
+def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
+    old = released.environment(released.RELEASES[version])
+    servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2})
+    for server in servers.all:
+        server.environment = old
+    upgraded = servers.all[:2] if stage == "midway" else servers.all
+    with servers, contextlib.closing(Load(servers)) as load:
+        load.add("before")
+        for server in upgraded:
+            load.wait()
+            stop([server], "stop")
+            start([server], {})
+        if stage == "finished":
+            Operator(servers[0]).FinishUpgrade()
+        # Ordinary traffic.
+        load.add("after")
+        load.wait()
+        with sync.connect(servers[0].address) as client:
+            client.create_stream("deleted")
+            client.delete_stream("deleted")
+            with client.consumer("group", streams=["before"], start="earliest") as consumer:
+                next(consumer)
+        status = Operator(servers[0]).Status().upgrade
+        assert status.rollback_version == ("" if stage == "finished" else version)
+
+        stop(upgraded, how)
+        if stage == "finished":
+            for server in upgraded:
+                released.assert_refuses(server, version)
+        else:
+            start(upgraded, old)
+            load.check()
+            stop(servers.all, how)
+
+        start(servers.all, {})
+        Operator(servers[0]).FinishUpgrade()
+        load.check()
+        assert not [line for server in servers.all for line in server.lines if "damage" in line]
