@@ -118,6 +118,7 @@ class Wanted:
     member: Member | None = None
     filter: Filter | None = None
     newest_only: bool = False
+    keep_paused: bool = False
 
     def __post_init__(self) -> None:
         if isinstance(self.start, str) and self.start not in ("new", "earliest", "latest"):
@@ -409,6 +410,7 @@ class Subscription:
             resume=wanted.resume,
             reverse=wanted.reverse,
             newestOnly=wanted.newest_only,
+            keepPaused=wanted.keep_paused,
         )
         if wanted.member is not None:
             request.consumer.groupId = wanted.member.group

@@ -117,6 +117,20 @@ cdef class KnownMessages:
         """Forget the ids of messages before an offset, which somebody has purged to publish them again."""
         ids_purge(<known_ids*> self.ids, offset)
 
+    def learn_ids(self, BatchBuilder builder not None, int64_t offset):
+        """Add the ids in a batch of copies, which is about to be appended at an offset, and mark the batch so that
+        followers and later starts learn them too. If the append fails, call `truncate`."""
+        cdef batch_info info
+        if not self.window or not builder.count:
+            return
+        memset(&info, 0, sizeof(info))
+        info.attributes = BATCH_IDS
+        info.base_offset = offset
+        info.count = builder.count
+        info.raw_length = <uint32_t>(builder.length - BATCH_HEADER)
+        learn_known(self, builder.buf + BATCH_HEADER, &info, BATCH_IDS)
+        builder.attributes |= BATCH_IDS
+
     def expire(self, int64_t now):
         """Forget the ids whose window is over."""
         ids_expire(<known_ids*> self.ids, now)

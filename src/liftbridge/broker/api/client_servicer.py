@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import AsyncExitStack, aclosing, contextmanager
 from functools import partial
 
 import trio
@@ -57,6 +57,7 @@ from liftbridge.broker.quotas.publishing import PacedCall
 from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.grpc_messages import message_frame
 from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.features import replicates_paused
 from liftbridge.metadata.groups import check_ids
 from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import Stream, settings_of_request, subjects_of_request
@@ -217,46 +218,50 @@ class ApiServicer(api_grpc.APIServicer):
             check_ids(groupId=consumer.groupId, consumerId=consumer.consumerId)
             await self._groups.learn_epoch(consumer.groupId, consumer.groupEpoch)
         partition = self._find(input_message.stream, input_message.partition)
-        if input_message.resume:
-            await self._resume_to_read(input_message.stream, input_message.partition)
+        keeps_paused = input_message.keepPaused and replicates_paused(self._controller.state.brokers.values())
+        async with AsyncExitStack() as stack:
+            if keeps_paused and partition.model.paused:
+                await stack.enter_async_context(self._streams.reading_paused(partition))
+            elif input_message.resume:
+                await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)
-        while partition.state is State.OPENING:
-            await partition.ready.wait()
-        if (
-            partition.state is State.LEADING
-            and input_message.startPosition == api_pb2.OFFSET
-            and input_message.startOffset > partition.data.log.next_offset
-        ):
-            # The client may have published without acks. Its messages have to arrive before the offset is
-            # checked.
-            await self._streams.wait_received()
-        if partition.state is State.PAUSED:
-            async for frames in refuse_paused(partition):
-                yield frames
-        if not (partition.readable if input_message.readISRReplica else partition.state is State.LEADING):
-            raise ended(partition)
-        if consumer.groupId and partition.state is not State.LEADING:
-            raise rpc_error(
-                StatusCode.INVALID_ARGUMENT, "a consumer of a group reads from the leader; not readISRReplica"
-            )
-        if consumer.groupId:
-            self._groups.fences.check(partition, consumer)
-        report_gaps = any(name == GAPS for name, _ in request.context.metadata)
-        wanted = await resolve(partition, input_message, report_gaps=report_gaps)
-        if wanted.scan is not None:
-            request.begin_response(wanted.scan.CONFIRMATION)
-        reader = self._quotas.reader(request)
-        batches = deliver(partition, wanted, self._shared, reader or request.outlet)
-        if reader is not None:
-            batches = reader.paced(batches)
-        if consumer.groupId:
-            batches = self._groups.fences.hold(partition, consumer, batches)
-        async with (
-            aclosing(batches),
-            self._subscriptions.listed(partition, wanted, consumer, request.context),
-        ):
-            async for frames in batches:
-                yield frames
+            while partition.state is State.OPENING:
+                await partition.ready.wait()
+            if (
+                partition.state is State.LEADING
+                and input_message.startPosition == api_pb2.OFFSET
+                and input_message.startOffset > partition.data.log.next_offset
+            ):
+                # The client may have published without acks. Its messages have to arrive before the offset is
+                # checked.
+                await self._streams.wait_received()
+            if partition.state is State.PAUSED and not (keeps_paused and partition.leads):
+                async for frames in refuse_paused(partition):
+                    yield frames
+            if not (partition.readable if input_message.readISRReplica else partition.leads):
+                raise ended(partition)
+            if consumer.groupId and partition.state is not State.LEADING:
+                raise rpc_error(
+                    StatusCode.INVALID_ARGUMENT, "a consumer of a group reads from the leader; not readISRReplica"
+                )
+            if consumer.groupId:
+                self._groups.fences.check(partition, consumer)
+            report_gaps = any(name == GAPS for name, _ in request.context.metadata)
+            wanted = await resolve(partition, input_message, report_gaps=report_gaps)
+            if wanted.scan is not None:
+                request.begin_response(wanted.scan.CONFIRMATION)
+            reader = self._quotas.reader(request)
+            batches = deliver(partition, wanted, self._shared, reader or request.outlet)
+            if reader is not None:
+                batches = reader.paced(batches)
+            if consumer.groupId:
+                batches = self._groups.fences.hold(partition, consumer, batches)
+            async with (
+                aclosing(batches),
+                self._subscriptions.listed(partition, wanted, consumer, request.context),
+            ):
+                async for frames in batches:
+                    yield frames
 
     async def _resume_to_read(self, stream: str, partition_id: int) -> None:
         try:

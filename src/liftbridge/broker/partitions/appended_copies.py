@@ -2,7 +2,9 @@
 
 Restores and mirrors do that. Their messages are not published, because consumers have stored the offsets.
 
-Invariant: messages that the log has are skipped, so the same ones may be appended again.
+Invariants:
+- Messages that the log has are skipped, so the same ones may be appended again.
+- The log knows the ids of the copies for the rest of their window, as the original log does.
 
 Tests: tests/clustering/test_restoring.py.
 """
@@ -13,7 +15,7 @@ from collections.abc import Iterable
 
 from liftbridge._wire import ttl_of
 from liftbridge.broker.partitions.leading import Leading
-from liftbridge.log import BatchBuilder, Log
+from liftbridge.log import BatchBuilder, Log, LogError
 from liftbridge.metadata.errors import invalid
 from liftbridge.metadata.words import ADDED_HEADERS
 from liftbridge.proto import api_pb2
@@ -33,19 +35,32 @@ def append_copies(
     """
     builder = BatchBuilder()
     base = expected = log.next_offset
+    has_headers = False
+
+    def append() -> None:
+        nonlocal has_headers
+        if has_headers:
+            log.known.learn_ids(builder, base)
+        has_headers = False
+        try:
+            leading.restore(builder, base)
+        except (OSError, LogError):
+            log.known.truncate(log.next_offset)
+            raise
+
     try:
         for message in messages:
             if message.offset < expected:
                 continue
             if message.offset > expected or builder.size >= BATCH_BYTES:
                 if builder.count:
-                    leading.restore(builder, base)
+                    append()
                 base = expected = message.offset
                 _check_gap(log.next_offset, base)
-            _add(builder, message)
+            has_headers |= _add(builder, message)
             expected += 1
         if builder.count:
-            leading.restore(builder, base)
+            append()
         if next_offset > log.next_offset:
             _check_gap(log.next_offset, next_offset)
             leading.restore(builder, next_offset)
@@ -53,8 +68,8 @@ def append_copies(
         raise invalid(f"a message cannot be stored: {error}") from error
 
 
-def _add(builder: BatchBuilder, message: api_pb2.Message) -> None:
-    """Add a message to a batch, as its leader had stored it."""
+def _add(builder: BatchBuilder, message: api_pb2.Message) -> bool:
+    """Add a message to a batch, as its leader had stored it. Returns whether it has headers of its own."""
     headers, ttl = b"", 0
     if not all(name in ADDED_HEADERS for name in message.headers):  # most messages have no others
         own = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
@@ -71,6 +86,7 @@ def _add(builder: BatchBuilder, message: api_pb2.Message) -> None:
         headers=headers,
         expiry=message.timestamp + ttl if ttl else 0,
     )
+    return bool(headers)
 
 
 def _check_gap(before: int, offset: int) -> None:

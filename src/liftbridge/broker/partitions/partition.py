@@ -251,6 +251,11 @@ class Partition:
         return fetcher is not None and fetcher.machine.readable and self._broker in self.model.isr
 
     @property
+    def leads(self) -> bool:
+        """Whether this replica leads with an open log. That includes a paused partition whose log is open."""
+        return self._state is State.LEADING
+
+    @property
     def established(self) -> bool:
         """Whether the high watermark is at least as high as any that an earlier leader has shown. A new
         leader has to find this out first."""
@@ -293,8 +298,8 @@ class Partition:
 
     @property
     def sealed(self) -> bool:
-        """Whether no more messages come. A mirror is readonly, too, but it grows."""
-        return self.model.readonly and self.stream.mirror is None
+        """Whether this object gets no more messages. A mirror is readonly, too, but it grows."""
+        return self.replicates_only or (self.model.readonly and self.stream.mirror is None)
 
     @property
     def _records(self) -> bool:

@@ -10,7 +10,7 @@ show what the disk has kept.
 
 A pause ends a `Partition` object, and a resume creates a new one. So both can be requested faster than logs
 open and close: the new object opens when the old one is closed. Between them, paused partitions with several
-replicas are open to replicate (`_adjust_paused`).
+replicas are open to replicate, and others while a backup or a mirror reads them (`_adjust_paused`).
 
 A stream with thousands of partitions is created in slices (`time_slices.py`), each from the current metadata.
 `wait_created` waits for the last one. Failed partitions are retried (`supervisor.py`).
@@ -31,8 +31,8 @@ import logging
 import os
 import resource
 import uuid
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -197,6 +197,7 @@ class Streams:
         # Partitions that have lost their leader, until a publisher has found the next one ready. The time is
         # when publishers stop waiting for a leader.
         self._leaderless: dict[PartitionKey, float] = {}
+        self._paused_readers: Counter[PartitionKey] = Counter()
         self._replicates_paused = False  # the result of the last check whether all servers can do that
         self._nursery: trio.Nursery | None = None
         self._starter: GradualStarter | None = None
@@ -481,15 +482,14 @@ class Streams:
             self._nursery.start_soon(self._pause, local, pausing)
 
     def _adjust_paused(self, local: _LocalStream, partition: Partition) -> None:
-        """Open the log of a paused partition to replicate or to erase, or close it if a server cannot."""
+        """Open the log of a paused partition while it is needed, and close it afterwards."""
         stream, model = partition.stream, partition.model
         if self._nursery is None or self._starter is None or not model.paused:
             return
-        needed = len(model.replicas) > 1 or bool(model.erasures.offsets)
-        wanted = needed and replicates_paused(self._state.brokers.values())
+        wanted = self._needs_paused_log(partition)
         if partition.replicates_only and not partition.closing:
             if not wanted:
-                self._nursery.start_soon(self._release, local, [partition])
+                self._nursery.start_soon(self._close_paused_log, local, partition)
         elif wanted and partition.closing:
             settings = partition_settings(self._config, stream)
             new = self._create(stream, model, settings, partition.counts, replicates_only=True)
@@ -497,6 +497,51 @@ class Streams:
             local.partitions[model.id] = new
             local.ending.append(partition)
             self._starter.start_soon(partial(self._open_one, local, new))
+
+    def _needs_paused_log(self, partition: Partition) -> bool:
+        """Whether a paused partition needs its log to replicate, to erase, or for `reading_paused`."""
+        model = partition.model
+        is_read = (partition.stream.stream_id, model.id) in self._paused_readers
+        needed = len(model.replicas) > 1 or bool(model.erasures.offsets) or is_read
+        return needed and replicates_paused(self._state.brokers.values())
+
+    async def _close_paused_log(self, local: _LocalStream, partition: Partition) -> None:
+        if not self._needs_paused_log(partition):  # a reader may have arrived since this task was started
+            await self._end(partition)
+            if local.has(partition):
+                self._adjust_paused(local, partition)
+
+    @contextlib.asynccontextmanager
+    async def reading_paused(self, partition: Partition) -> AsyncIterator[None]:
+        """Keep the log of a paused partition open during the block, without resuming the partition.
+
+        Another object may have replaced `partition` when the block begins. If it leads, it is established.
+        """
+        key = partition.stream.stream_id, partition.model.id
+        local = self._local[key[0]]
+        self._paused_readers[key] += 1
+        try:
+            while (current := self.replica(key)) is not None and current.state is State.PAUSED:
+                if not current.replicates_only:
+                    await current.wait_closed()  # messages from before the pause may still arrive
+                if current.closing:
+                    if local.has(current):
+                        self._adjust_paused(local, current)
+                    if local.has(current):
+                        break  # the server is stopping
+                elif not current.ready.is_set():
+                    await current.ready.wait()
+                elif current.leads and not current.established:
+                    await current.waiters.wait()
+                else:
+                    break
+            yield
+        finally:
+            self._paused_readers[key] -= 1
+            if not self._paused_readers[key]:
+                del self._paused_readers[key]
+            if (current := self.replica(key)) is not None and local.has(current):
+                self._adjust_paused(local, current)
 
     def _on_brokers_changed(self) -> None:
         """Start or stop to replicate paused partitions if all servers can do that now, or one cannot."""

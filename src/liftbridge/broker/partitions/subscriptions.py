@@ -477,7 +477,7 @@ def _check_running(partition: Partition, wanted: Range) -> None:
 
 
 def _may_be_read(partition: Partition, *, replica: bool) -> bool:
-    return partition.readable if replica else partition.state is State.LEADING
+    return partition.readable if replica else partition.leads
 
 
 def ended(partition: Partition) -> RpcFailedError:
