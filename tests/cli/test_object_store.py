@@ -12,7 +12,7 @@ from cli_support import NOBODY, cli
 from s3_server import KEY_ID, S3, SECRET, TOKEN, error
 from werkzeug.wrappers import Response
 
-from liftbridge.cli.object_backups.store import Address, Store, StoreError
+from liftbridge.backup.objects.store import Address, Store, StoreError
 from liftbridge.tables import TableError, table
 
 URL = "s3://bucket/nothing"

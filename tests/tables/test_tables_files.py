@@ -13,7 +13,7 @@ from harness import Server, run_command
 from table_support import offsets, orders, publish, read, rows, subscribed
 
 import liftbridge.client as lc
-from liftbridge.cli.backup_file import BackupWriter
+from liftbridge.backup.file_format import BackupWriter
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.tables import TableError, table

@@ -48,6 +48,9 @@ class Cause(enum.Enum):
     MIRROR_SOURCE_GONE = "mirror_source_gone"  # the stream was deleted in the source
     MIRROR_DIVERGED = "mirror_diverged"  # the source has lost messages that the mirror has
     MIRROR_STOPPED = "mirror_stopped"  # a promotion has not ended, or the mirror cannot store what it gets
+    MIRROR_STATE_STALE = (
+        "mirror_state_stale"  # a mirror copies messages, but not its source's consumers or settings
+    )
 
 
 @dataclass(frozen=True)
@@ -84,6 +87,7 @@ class Source(enum.Enum):
     METADATA = "metadata"  # too few replicas in sync, or no leader
     IDS = "ids"  # not all ids of messages are known
     MIRROR = "mirror"  # a mirror does not copy
+    MIRROR_STATE = "mirror state"  # it does not copy what the stream has besides messages
 
 
 @dataclass(frozen=True)

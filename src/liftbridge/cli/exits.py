@@ -14,6 +14,7 @@ import errno
 import functools
 import sys
 
+from liftbridge.backup.reporting import BackupError
 from liftbridge.cli.deferred import lc
 from liftbridge.user_text import composition_hint
 
@@ -143,6 +144,8 @@ def explain(error: BaseException) -> tuple[Exit, str] | None:
         return None if None in found else found[0]
     if isinstance(error, CommandError):
         return error.status, str(error)
+    if isinstance(error, BackupError):
+        return Exit[error.failure.name], str(error)
     if isinstance(error, lc.LiftbridgeError):
         for kind, status, advice in _rows():
             if isinstance(error, kind):

@@ -8,7 +8,10 @@ Tests: tests/cli/test_cli_mirror.py.
 from __future__ import annotations
 
 import argparse
+import time
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from liftbridge.cli import stream_contents
@@ -65,9 +68,7 @@ def _add_create(create: argparse.ArgumentParser) -> None:
         metavar="N",
         help="copies, -1 for one on every server (default: as in the source, if there are enough servers)",
     )
-    add_settings(
-        create, text="What is left out is as the stream has it for itself in the source.", create=True
-    )
+    add_settings(create, text="What is left out follows the source.", create=True)
     add_call(create, _create)
 
 
@@ -99,6 +100,7 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Output
         source_stream=original,
         subject=_one_subject(options.subject or [""]),
         replication_factor=options.replication_factor,
+        warn=output.note,
         **{name: getattr(options, name, None) for name in SETTINGS},
     )
     output.result(
@@ -140,8 +142,13 @@ def _progress(partitions: Sequence[Partition]) -> tuple[int | None, int | None]:
     return lag, min(filter(None, times)) if all(times) else None
 
 
-def _time_cell(time: int | None) -> str:
-    return "unknown" if time is None else time_as_text(time)
+def _state_time(partitions: Sequence[Partition]) -> int | None:
+    contents = partitions[0].contents if partitions else None
+    return None if contents is None else contents.mirror_state_time or None
+
+
+def _time_cell(nanoseconds: int | None) -> str:
+    return "unknown" if nanoseconds is None else time_as_text(nanoseconds)
 
 
 def mirror_document(info: StreamInfo, partitions: Sequence[Partition]) -> dict[str, object] | None:
@@ -154,6 +161,7 @@ def mirror_document(info: StreamInfo, partitions: Sequence[Partition]) -> dict[s
         "source_stream": info.mirror.stream,
         "lag": lag,
         "complete_until": complete,
+        "consumer_state_time": _state_time(partitions),
     }
 
 
@@ -165,6 +173,7 @@ def mirror_lines(info: StreamInfo, partitions: Sequence[Partition]) -> list[str]
     return [
         f"mirror   of stream {plain(info.mirror.stream)} of {plain(info.mirror.source)}",
         f"lag      {count_cell(lag)}, complete until {_time_cell(complete)}",
+        f"state    of consumers as of {_time_cell(_state_time(partitions))}",
     ]
 
 
@@ -175,16 +184,26 @@ def _promote_command(options: argparse.Namespace) -> int:
 
 
 async def _promote(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-    promoted = await client.cluster.promote_mirror(options.name, catch_up=options.catch_up)
+    with suppress(lc.PermissionDeniedError):  # the promotion reports it too
+        first = (await client.cluster.contents([options.name])).get((options.name, 0))
+        if first is not None and first.problem is not None:
+            output.note(f"mirror {plain(options.name)} has a problem: {plain(first.problem.reason)}")
+    promotion = await client.cluster.promote(options.name, catch_up=options.catch_up)
+    for warning in promotion.warnings:
+        output.note(warning)
+    state_time = promotion.consumer_state_time
     if output.as_json:
-        partitions = [
-            {"partition": each.partition, "last_offset": each.last_offset, "missing": each.missing}
-            for each in promoted
-        ]
-        output.document({"stream": options.name, "partitions": partitions})
+        partitions = [asdict(each) for each in promotion.partitions]
+        output.document({"stream": options.name, "partitions": partitions, "consumer_state_time": state_time})
         return
+    if state_time is not None:
+        age = max(0, time.time_ns() - state_time) / 1e9
+        output.note(
+            f"the consumer state is {age:.1f} s old: cursors, groups and queues continue as of "
+            f"{time_as_text(state_time)}, and repeat later work"
+        )
     output.note(
         f"stream {plain(options.name)} is an ordinary stream, and takes messages behind these offsets"
     )
-    rows = [(each.partition, each.last_offset, count_cell(each.missing)) for each in promoted]
+    rows = [(each.partition, each.last_offset, count_cell(each.missing)) for each in promotion.partitions]
     output.table(("PARTITION", "LAST OFFSET", "MISSING"), rows)

@@ -18,10 +18,11 @@ import select
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timezone
 
 from liftbridge.cli.deferred import anyio
 from liftbridge.cli.exits import CommandError
+from liftbridge.formatting import counted as counted
+from liftbridge.formatting import time_as_text as time_as_text
 from liftbridge.printable import printable
 
 _BOLD, _PLAIN = "\x1b[1m", "\x1b[0m"
@@ -129,25 +130,6 @@ def bytes_as_json(name: str, data: bytes) -> dict[str, str]:
         import base64
 
         return {f"{name}_base64": base64.b64encode(data).decode()}
-
-
-def time_as_text(nanoseconds: int) -> str:
-    """A time in UTC to the millisecond; `-` for 0, which means never."""
-    if not nanoseconds:
-        return "-"
-    seconds, rest = divmod(nanoseconds, 1_000_000_000)
-    try:
-        moment = datetime.fromtimestamp(seconds, timezone.utc)
-    except (ValueError, OverflowError, OSError):
-        return str(nanoseconds)  # a clock that was never set
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{rest // 1_000_000:03}Z"
-
-
-def counted(number: int, noun: str) -> str:
-    """Return a number of things, the noun in its plural where it belongs."""
-    if number == 1:
-        return f"1 {noun}"
-    return f"{number} {noun}es" if noun.endswith("ch") else f"{number} {noun}s"
 
 
 def listed(names: Sequence[str]) -> str:

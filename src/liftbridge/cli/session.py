@@ -14,6 +14,7 @@ import gc
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
@@ -250,6 +251,18 @@ def _path(file: str | None) -> str | None:
         raise CommandError(f"{file}: {error}", Exit.USAGE) from None
 
 
+def connect(options: argparse.Namespace, *, outlast: bool = False) -> AbstractAsyncContextManager[lc.Client]:
+    """Connect to the servers of a command. `outlast` is as in `run`. Raises CommandError."""
+    where = target(options, os.environ)
+    settings = lc.Options(
+        timeout=where.timeout, ack_timeout=where.timeout, metadata_interval=_METADATA_INTERVAL
+    )
+    settings = replace(settings, connect_timeout=min(settings.connect_timeout, where.timeout))
+    if outlast:
+        settings = replace(settings, retry_timeout=float("inf"))
+    return lc.connect(*where.servers, tls=where.tls, token=where.token, options=settings, fail_fast=True)
+
+
 def run(
     options: argparse.Namespace,
     action: Action,
@@ -271,16 +284,7 @@ def run(
     gc.disable()
 
     async def connected() -> None:
-        where = target(options, os.environ)
-        settings = lc.Options(
-            timeout=where.timeout, ack_timeout=where.timeout, metadata_interval=_METADATA_INTERVAL
-        )
-        settings = replace(settings, connect_timeout=min(settings.connect_timeout, where.timeout))
-        if outlast:
-            settings = replace(settings, retry_timeout=float("inf"))
-        async with lc.connect(
-            *where.servers, tls=where.tls, token=where.token, options=settings, fail_fast=True
-        ) as client:
+        async with connect(options, outlast=outlast) as client:
             if not short:
                 gc.freeze()
                 gc.enable()

@@ -16,6 +16,7 @@ from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, plain
 from liftbridge.cli.session import add_connection, confirm, run
 from liftbridge.cli.values import whole
+from liftbridge.metadata.words import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 from liftbridge.quantities import INT64_MAX
 
 _MAX_NAMED = 10
@@ -24,7 +25,7 @@ _MAX_NAMED = 10
 def add_delete_message(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `delete-message` that follow the name of the stream."""
     parser.epilog = (
-        "The offsets stay empty. Backups, mirrors and what subscribers have read keep the messages. If a "
+        "The offsets stay empty, also in mirrors and later backups. The command names other copies. If a "
         f"replica has not erased them yet, the status is {Exit.NOT_WELL.value}; repeat the command to check."
     )
     parser.add_argument(
@@ -48,14 +49,18 @@ def _ask_and_erase(options: argparse.Namespace) -> int:
 
 async def _erase(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     done = await client.cluster.delete_message(options.name, options.offset, partition=options.partition)
+    letters = await _dead_letters(client, options.name, done)
     if output.as_json:
-        output.document({"stream": options.name, **asdict(done), "complete": done.complete})
+        output.document(
+            {"stream": options.name, **asdict(done), "complete": done.complete, "dead_letters": letters}
+        )
     else:
         if done.erased_on:
             where = f"partition {done.partition} of stream {plain(options.name)}"
             output.line(f"{where}: {_named(done.offsets)} erased on {plain(', '.join(done.erased_on))}")
         if done.empty:
             output.line(f"{_named(done.empty)} had no message any more")
+        _name_copies(output, options.name, letters)
     if not done.complete:
         left = "; ".join(f"{each.broker} ({each.reason})" for each in done.pending)
         raise CommandError(
@@ -63,6 +68,46 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Output)
             f"files: {left}. They do so by themselves; repeat the command to check",
             Exit.NOT_WELL,
         )
+
+
+async def _dead_letters(client: lc.Client, name: str, done: lc.Erasure) -> list[int] | None:
+    """Return the offsets of the dead letters of erased jobs. None if they cannot be read."""
+    dead, jobs = name + DEAD_LETTER_SUFFIX, {b"%d" % each for each in done.offsets}
+    headers = {f"{DEAD_LETTER_HEADER}Partition": b"%d" % done.partition, f"{DEAD_LETTER_HEADER}Offset": None}
+    if len(jobs) == 1:
+        headers[f"{DEAD_LETTER_HEADER}Offset"] = next(iter(jobs))
+    try:
+        if dead not in (await client.metadata([dead])).streams:
+            return []
+        async with client.subscribe(
+            dead, 0, start="earliest", stop="latest", headers=headers, resume=True, keep_paused=True
+        ) as letters:
+            return [
+                each.offset async for each in letters if each.headers[f"{DEAD_LETTER_HEADER}Offset"] in jobs
+            ]
+    except lc.LiftbridgeError:
+        return None  # the erasure has succeeded all the same
+
+
+def _name_copies(output: Output, name: str, letters: Sequence[int] | None) -> None:
+    dead = plain(name + DEAD_LETTER_SUFFIX)
+    if letters is None:
+        output.line(f"stream {dead} may have dead letters that are copies, and could not be searched")
+    elif letters:
+        offsets = " ".join(map(str, letters))
+        output.line(
+            f"dead letters still have a copy: erase them with `liftbridge stream delete-message {dead} "
+            f"{offsets}`"
+        )
+    if name.endswith(DEAD_LETTER_SUFFIX):
+        output.line(
+            f"a dead letter is a copy of a job: erase that in stream "
+            f"{plain(name.removesuffix(DEAD_LETTER_SUFFIX))} too"
+        )
+    output.line(
+        "older backups, and streams restored or copied before now, keep their copies; mirrors erase theirs "
+        "when they reach this cluster"
+    )
 
 
 def _named(offsets: Sequence[int]) -> str:

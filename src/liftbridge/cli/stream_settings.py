@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from liftbridge.cli.values import argument, duration, size, whole
+from liftbridge.formatting import duration_text as duration_text
 from liftbridge.stream_settings import SETTINGS, Setting
 
 if TYPE_CHECKING:
@@ -76,16 +77,6 @@ def _shown(setting: Setting, value: Any) -> str:
         return "no limit" if setting.unlimited else setting.zero
     texts: dict[str, Callable[[Any], str]] = {"duration": duration_text, "size": size_text}
     return texts.get(setting.kind, str)(value)
-
-
-def duration_text(value: timedelta) -> str:
-    """A duration as the flags take it, such as `1h30m`."""
-    rest, parts = value // timedelta(milliseconds=1), []
-    for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
-        number, rest = divmod(rest, length)
-        if number:
-            parts.append(f"{number}{unit}")
-    return "".join(parts) or "0s"
 
 
 def size_text(value: int) -> str:

@@ -473,6 +473,7 @@ class Client(TableCall, QueueMethods):
         keys: Iterable[bytes] | None = None,
         headers: Mapping[str, bytes | None] | None = None,
         on_gap: OnGap | None = None,
+        keep_paused: bool = False,
     ) -> Subscription:
         """Read a stream: `async with client.subscribe("s", all_partitions=True) as messages: async for ...`.
 
@@ -493,6 +494,8 @@ class Client(TableCall, QueueMethods):
             headers: only messages with all of these headers. The value None stands for any.
             on_gap: is called with a `Gap` when retention has removed messages before they were read. A
                 warning is logged as well, and `Subscription.missing` counts them.
+            keep_paused: with `resume`, read a paused partition up to its end, like a read-only one, and leave
+                it paused. Servers before version 0.4 resume it.
 
         Returns:
             The subscription; entering it raises what `Subscription` tells, and `NotFoundError`.
@@ -504,7 +507,17 @@ class Client(TableCall, QueueMethods):
         if all_partitions and partition is not None:
             raise ValueError("give either a partition or all_partitions=True")
         only = Filter.of(subjects, keys, headers)
-        wanted = Wanted(stream, partition or 0, start, stop, reverse, resume, read_replica, filter=only)
+        wanted = Wanted(
+            stream,
+            partition or 0,
+            start,
+            stop,
+            reverse,
+            resume,
+            read_replica,
+            filter=only,
+            keep_paused=keep_paused,
+        )
         found: Subscription
         if all_partitions:
             found = WholeStream(self._router, wanted, self._options, on_gap, self.partition_watch)

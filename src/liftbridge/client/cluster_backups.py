@@ -8,10 +8,12 @@ Tests: tests/cli/test_cli_backup.py.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from liftbridge.client.cluster_calls import SERVICE, OperatorCalls, value_of
+from liftbridge.client.cluster_streams import requested
 from liftbridge.proto import cluster_pb2
 
 
@@ -37,14 +39,38 @@ class StreamExport:
     last: bytes
     """For the call that returns more cursors. Empty when there are no more."""
     problem: str = ""
-    """Why some cursors are missing here."""
+    """Why some cursors or queues are missing here."""
+    description: bytes = b""
+    """With `all_state`: an encoded `Stream` of proto/backup.proto. Empty if the server is too old for
+    that."""
+    state: tuple[bytes, ...] = ()
+    """With a `description`, instead of `cursors`: some encoded `State` items of proto/backup.proto."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """How a cluster would restore a stream."""
+
+    definition: bytes
+    """For `begin_restore`."""
+    replication_factor: int
+    """Lower than wanted if there are not so many servers."""
+    max_request_bytes: int
+    queues_refusal: str
+    """Why the cluster cannot take work queues now. Empty if it can."""
 
 
 class BackupCalls(OperatorCalls):
     """The calls of `client.cluster` for backups."""
 
     async def export_stream(
-        self, name: str, *, after: bytes = b"", partial: bool = False, timeout: float | None = None
+        self,
+        name: str,
+        *,
+        after: bytes = b"",
+        partial: bool = False,
+        all_state: bool = False,
+        timeout: float | None = None,
     ) -> StreamExport:
         """Ask how a stream was created, and for its cursors, some thousands at a time.
 
@@ -53,14 +79,66 @@ class BackupCalls(OperatorCalls):
             after: `StreamExport.last` of the answer before, for more cursors.
             partial: whether `StreamExport.problem` says that some cursors cannot be read, instead of an
                 error. Earlier servers raise it all the same.
+            all_state: ask for the description and every kind of state, and not only for cursors.
 
         Raises:
             NotFoundError: there is no such stream.
         """
-        request = cluster_pb2.ExportStreamRequest(stream=name, after=after, partial=partial)
+        request = cluster_pb2.ExportStreamRequest(
+            stream=name, after=after, partial=partial, all_state=all_state
+        )
         found = await self._call("ExportStream", request, timeout)
         cursors = tuple(StreamCursor(each.cursor_id, each.partition, each.offset) for each in found.cursors)
         return value_of(StreamExport, found, cursors=cursors)
+
+    async def plan_restore(
+        self,
+        name: str,
+        description: bytes,
+        *,
+        settings: Mapping[str, Any] | None = None,
+        has_cursors: bool = False,
+        has_queues: bool = False,
+        timeout: float | None = None,
+    ) -> RestorePlan:
+        """Run the checks of a restore, except whether the name is free. This changes nothing.
+
+        Args:
+            name: of the new stream.
+            description: as in `StreamExport`.
+            settings: as in `create_stream`. They replace those of the description.
+            has_cursors: whether `restore_state` will get cursors.
+            has_queues: whether it will get work queues.
+
+        Raises:
+            RpcError: the restore would be refused for this reason.
+        """
+        request = cluster_pb2.PlanRestoreRequest(
+            stream=name,
+            description=description,
+            settings=cluster_pb2.StreamSettings(**requested(settings or {})),
+            has_cursors=has_cursors,
+            has_queues=has_queues,
+        )
+        return value_of(RestorePlan, await self._call("PlanRestore", request, timeout))
+
+    async def restore_state(
+        self,
+        stream: str,
+        state: Sequence[bytes],
+        *,
+        restore_id: bytes,
+        created: int = 0,
+        timeout: float | None = None,
+    ) -> None:
+        """Store items of `StreamExport.state` in a stream whose restore has not ended. This may be repeated.
+
+        The other arguments are those of `restore_messages`.
+        """
+        request = cluster_pb2.RestoreStateRequest(
+            stream=stream, state=state, restore_id=restore_id, created=created
+        )
+        await self._call("RestoreState", request, timeout)
 
     async def begin_restore(
         self, definition: bytes, *, restore_id: bytes = b"", timeout: float | None = None

@@ -7,6 +7,7 @@ Tests: tests/server/test_server_mirrors.py.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -17,7 +18,7 @@ from liftbridge.proto import cluster_pb2
 from liftbridge.stream_settings import SETTINGS
 
 # The server may wait so long for the source or for leaders, before it can tell why it has failed.
-_SERVER_SECONDS = 35.0
+_SERVER_SECONDS = 75.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +31,8 @@ class CreatedMirror:
     replication_factor: int
     subject: str
     """The NATS subject that it records after a promotion."""
+    warnings: tuple[str, ...] = ()
+    """What it cannot copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,18 @@ class PromotedPartition:
     """New messages come right behind it. -1 if the partition never had a message."""
     missing: int | None
     """Offsets that the source had behind it when it answered last. None if that is not known."""
+
+
+@dataclass(frozen=True, slots=True)
+class Promotion:
+    """The result of promoting a mirror."""
+
+    partitions: tuple[PromotedPartition, ...]
+    consumer_state_time: int | None
+    """Cursors, groups and queues include everything that was confirmed in the source by this time, in ns
+    since the epoch. Later work is repeated. None if they were never copied."""
+    warnings: tuple[str, ...]
+    """What was not copied."""
 
 
 class MirrorCalls(OperatorCalls):
@@ -56,6 +71,7 @@ class MirrorCalls(OperatorCalls):
         subject: str = "",
         replication_factor: int = 0,
         timeout: float | None = None,
+        warn: Callable[[str], None] | None = None,
         **settings: Any,
     ) -> CreatedMirror:
         """Create a read-only stream that copies a stream of another cluster, with the same offsets.
@@ -66,7 +82,8 @@ class MirrorCalls(OperatorCalls):
             source_stream: the name of the stream there, if it is another.
             subject: to record after a promotion. By default the mirror's name if that is new, else the same.
             replication_factor: 0 for that of the source, or as many as there are servers.
-            settings: as in `create_stream`. They replace those that the stream has for itself in the source.
+            warn: is called, before anything is created, for each part of the stream that cannot be copied.
+            settings: as in `create_stream`. They replace those of the source, and do not follow it.
 
         Raises:
             StreamExistsError: a stream of that name exists.
@@ -84,14 +101,29 @@ class MirrorCalls(OperatorCalls):
             settings=cluster_pb2.StreamSettings(**requested(settings)),
         )
         try:
-            return value_of(CreatedMirror, await self._call("CreateMirror", request, timeout))
+            request.dry_run = warn is not None
+            response = await self._call("CreateMirror", request, timeout)
+            if warn is not None:
+                for text in response.warnings:
+                    warn(text)
+            if response.dry_run:  # older servers have created it at once
+                request.dry_run = False
+                response = await self._call("CreateMirror", request, timeout)
+            return value_of(CreatedMirror, response)
         finally:
             self._router.forget(name)
 
     async def promote_mirror(
         self, name: str, *, catch_up: timedelta | None = None, timeout: float | None = None
     ) -> tuple[PromotedPartition, ...]:
-        """Turn a mirror into an ordinary stream. Its source need not answer. This may be repeated.
+        """As `promote`, but returns only where the partitions ended."""
+        return (await self.promote(name, catch_up=catch_up, timeout=timeout)).partitions
+
+    async def promote(
+        self, name: str, *, catch_up: timedelta | None = None, timeout: float | None = None
+    ) -> Promotion:
+        """Turn a mirror, and the mirror of its dead letters, into ordinary streams. The source need not
+        answer. This may be repeated.
 
         Args:
             name: of the mirror.
@@ -109,7 +141,8 @@ class MirrorCalls(OperatorCalls):
             response = await self._call("PromoteMirror", request, timeout)
         finally:
             self._router.forget(name)
-        return tuple(
+        partitions = tuple(
             value_of(PromotedPartition, each, missing=None if each.missing < 0 else each.missing)
             for each in response.partitions
         )
+        return Promotion(partitions, response.consumer_state_time or None, tuple(response.warnings))

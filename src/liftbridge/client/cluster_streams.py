@@ -90,6 +90,8 @@ class PartitionContents:
     """In a mirror: it has everything that its source had at this time, in ns; 0 if that is unknown."""
     erasures: int | None = None
     """How many offsets `delete_message` has erased so far. It tells a copy that it has too much."""
+    mirror_state_time: int | None = None
+    """In partition 0 of a mirror: the time of its copy of cursors and queues, in ns; 0 if it has none."""
 
     @property
     def stored(self) -> int | None:

@@ -27,7 +27,7 @@ from liftbridge.metadata.broker_operations import (
 )
 from liftbridge.metadata.brokers import Broker, BrokerState
 from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.mirror_operations import MirrorOperation
+from liftbridge.metadata.mirror_operations import FollowSource, MirrorOperation, PromoteMirror
 from liftbridge.metadata.operations import (
     AddPartitions,
     CreateStream,
@@ -56,6 +56,8 @@ MARKS_LEVEL = 4
 QUEUES_LEVEL = 4
 # From this level on, streams may be mirrors.
 MIRRORS_LEVEL = 4
+# From this level on, mirrors follow the settings and consumers of their sources, and queues can be imported.
+FOLLOWING_LEVEL = 5
 
 # The releases that have raised the level, by their levels.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
@@ -87,7 +89,11 @@ def level_of(operation: Operation) -> int:
     """Return the feature level that a broker needs to apply an operation."""
     if isinstance(operation, FinishUpgrade):
         return operation.level
-    if isinstance(operation, MirrorOperation) or (isinstance(operation, CreateStream) and operation.mirror):
+    if isinstance(operation, FollowSource) or (isinstance(operation, PromoteMirror) and operation.state_ns):
+        return FOLLOWING_LEVEL
+    if isinstance(operation, CreateStream) and operation.mirror:
+        return FOLLOWING_LEVEL if operation.mirror.followed else MIRRORS_LEVEL
+    if isinstance(operation, MirrorOperation):
         return MIRRORS_LEVEL
     if isinstance(operation, RegisterBroker) and operation.returns:
         return 4  # earlier versions refuse a broker that was removed

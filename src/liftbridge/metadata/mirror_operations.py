@@ -12,7 +12,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from liftbridge.metadata.model import SourceCheck
+from liftbridge.metadata.model import (
+    Followed,
+    Guarantees,
+    SourceCheck,
+    StreamSettings,
+    decode_followed,
+    decode_guarantees,
+    decode_settings,
+    encode_followed,
+    encode_guarantees,
+    encode_settings,
+)
 from liftbridge.metadata.operation_format import decode_stream_id, envelope
 from liftbridge.proto import internal_pb2
 
@@ -30,6 +41,36 @@ class CheckMirror:
         check = internal_pb2.SourceCheck(**self.check._asdict())
         body = internal_pb2.CheckMirror(name=self.name, stream_id=self.stream_id.bytes, check=check)
         return envelope(internal_pb2.CHECK_MIRROR, body)
+
+
+@dataclass(frozen=True, slots=True)
+class FollowSource:
+    """Give a mirror the settings and subjects of its source, except where it has its own.
+
+    Attributes:
+        name, stream_id: as in `DeleteStream`.
+        settings: all settings that the mirror is to have. None stands for the server's default.
+        guarantees: those that follow from `settings`.
+        followed: replaces that of the mirror. Its `own` counts only if the mirror has none yet, because an
+            edit may have been applied since this operation was made.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    settings: StreamSettings
+    guarantees: Guarantees
+    followed: Followed
+
+    def encode(self) -> bytes:
+        """The stored form."""
+        body = internal_pb2.FollowSource(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            settings=encode_settings(self.settings),
+            guarantees=encode_guarantees(self.guarantees),
+            followed=encode_followed(self.followed),
+        )
+        return envelope(internal_pb2.FOLLOW_SOURCE, body)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +94,14 @@ class PromoteMirror:
         name, stream_id: as in `DeleteStream`.
         next_offsets: where the partitions end, by id. Everything below is committed.
         leader_epochs: of the leaders that have named these offsets.
+        state_ns: the time of the consumer state that the mirror has. 0 if none was copied.
     """
 
     name: str
     stream_id: uuid.UUID
     next_offsets: tuple[int, ...]
     leader_epochs: tuple[int, ...]
+    state_ns: int = 0
 
     def encode(self) -> bytes:
         """The stored form."""
@@ -67,17 +110,29 @@ class PromoteMirror:
             stream_id=self.stream_id.bytes,
             next_offsets=self.next_offsets,
             leader_epochs=self.leader_epochs,
+            state_ns=self.state_ns,
         )
         return envelope(internal_pb2.PROMOTE_MIRROR, body)
 
 
-MirrorOperation: TypeAlias = CheckMirror | StopMirror | PromoteMirror
+MirrorOperation: TypeAlias = CheckMirror | FollowSource | StopMirror | PromoteMirror
 
 
 def _decode_check(body: bytes) -> CheckMirror:
     message = internal_pb2.CheckMirror.FromString(body)
     check = SourceCheck(message.check.partition, message.check.unclean_epoch, message.check.divergence)
     return CheckMirror(message.name, decode_stream_id(message.stream_id), check)
+
+
+def _decode_follow(body: bytes) -> FollowSource:
+    message = internal_pb2.FollowSource.FromString(body)
+    return FollowSource(
+        message.name,
+        decode_stream_id(message.stream_id),
+        decode_settings(message.settings),
+        decode_guarantees(message.guarantees),
+        decode_followed(message.followed),
+    )
 
 
 def _decode_stop(body: bytes) -> StopMirror:
@@ -88,11 +143,13 @@ def _decode_stop(body: bytes) -> StopMirror:
 def _decode_promote(body: bytes) -> PromoteMirror:
     message = internal_pb2.PromoteMirror.FromString(body)
     stream_id = decode_stream_id(message.stream_id)
-    return PromoteMirror(message.name, stream_id, tuple(message.next_offsets), tuple(message.leader_epochs))
+    offsets, epochs = tuple(message.next_offsets), tuple(message.leader_epochs)
+    return PromoteMirror(message.name, stream_id, offsets, epochs, message.state_ns)
 
 
 DECODERS: dict[int, Callable[[bytes], MirrorOperation]] = {
     internal_pb2.CHECK_MIRROR: _decode_check,
+    internal_pb2.FOLLOW_SOURCE: _decode_follow,
     internal_pb2.STOP_MIRROR: _decode_stop,
     internal_pb2.PROMOTE_MIRROR: _decode_promote,
 }

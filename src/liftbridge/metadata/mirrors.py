@@ -7,6 +7,7 @@ records these offsets, and makes the stream an ordinary one.
 Invariants:
 - All partitions of a mirror are readonly, and only a promotion changes that.
 - A mirror that has stopped never copies again, and neither does a partition that has diverged.
+- A setting that was chosen for the mirror does not follow the source until it is reset.
 - A promotion begins a new leader epoch in each partition. So no leadership both copies and records.
 
 Tests: tests/metadata/test_metadata_mirrors.py.
@@ -16,10 +17,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from liftbridge.metadata import stream_changes
 from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.mirror_operations import CheckMirror, MirrorOperation, PromoteMirror, StopMirror
-from liftbridge.metadata.model import Mirror, SourceCheck, Stream
+from liftbridge.metadata.mirror_operations import (
+    CheckMirror,
+    FollowSource,
+    MirrorOperation,
+    PromoteMirror,
+    StopMirror,
+)
+from liftbridge.metadata.model import OWN_SUBJECTS, Followed, Mirror, SourceCheck, Stream, StreamSettings
 from liftbridge.metadata.pausing import no_such_partition
+from liftbridge.metadata.stream_operations import EditStream
+from liftbridge.stream_settings import FIELDS
 
 
 def created(stream: Stream, mirror: Mirror) -> Stream:
@@ -51,6 +61,8 @@ def check_change(stream: Stream, operation: MirrorOperation) -> None:
     mirror = mirror_of(stream)
     if isinstance(operation, CheckMirror) and operation.check.partition >= len(stream.partitions):
         raise no_such_partition(stream, operation.check.partition)
+    if isinstance(operation, FollowSource):
+        stream_changes.check_change(stream, edit_for(stream, operation))
     if isinstance(operation, PromoteMirror):
         epochs = tuple(each.leader_epoch for each in stream.partitions)
         if not mirror.stopped or epochs != operation.leader_epochs:
@@ -65,10 +77,46 @@ def changed(index: int, stream: Stream, operation: MirrorOperation) -> Stream:
         return replace(stream, mirror=replace(mirror, stopped=True))
     if isinstance(operation, CheckMirror):
         return replace(stream, mirror=_checked(mirror, operation.check))
+    if isinstance(operation, FollowSource):
+        followed = replace(operation.followed, own=(mirror.followed or operation.followed).own)
+        edited = stream_changes.changed(index, stream, edit_for(stream, operation))
+        return replace(edited, mirror=replace(mirror, followed=followed))
     partitions = tuple(
         each._replace(readonly=False, leader_epoch=index, epoch=index) for each in stream.partitions
     )
-    return replace(stream, partitions=partitions, mirror=None, promoted_at=operation.next_offsets)
+    return replace(
+        stream,
+        partitions=partitions,
+        mirror=None,
+        promoted_at=operation.next_offsets,
+        promoted_state_ns=operation.state_ns,
+    )
+
+
+def edit_for(stream: Stream, operation: FollowSource) -> EditStream:
+    """Return the changes of the source that apply to a mirror."""
+    before, after = mirror_of(stream).followed or Followed(own=operation.followed.own), operation.followed
+    differing = {
+        name: getattr(operation.settings, name)
+        for name, setting in FIELDS.items()
+        if name not in before.own
+        and not setting.fixed
+        and getattr(operation.settings, name) != getattr(stream.settings, name)
+    }
+    added = tuple(each for each in after.subjects if each not in before.subjects)
+    removed = tuple(each for each in before.subjects if each not in (stream.subject, *after.subjects))
+    if OWN_SUBJECTS in before.own:
+        added = removed = ()
+    reset = tuple(name for name, value in differing.items() if value is None)
+    return EditStream(
+        stream.name,
+        stream.stream_id,
+        StreamSettings(**differing),
+        reset,
+        operation.guarantees,
+        added,
+        removed,
+    )
 
 
 def _checked(mirror: Mirror, new: SourceCheck) -> Mirror:

@@ -12,7 +12,7 @@ Tests: tests/metadata/test_metadata_operations.py.
 from __future__ import annotations
 
 import uuid
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, TypeAlias
 
 from liftbridge.proto import api_pb2, internal_pb2
@@ -174,6 +174,31 @@ class SourceCheck(NamedTuple):
     divergence: str = ""
 
 
+# In `Followed.own`: the mirror records other subjects than its source.
+OWN_SUBJECTS = "subjects"
+
+
+@dataclass(frozen=True, slots=True)
+class Followed:
+    """What a mirror has taken over from its source besides messages.
+
+    Attributes:
+        subjects: those that the source had. A change of them is applied to the mirror's subjects.
+        own: the settings that were chosen for the mirror, and so do not follow the source.
+        state_ns: the consumer state is at least as recent as this time. 0 if it was never copied.
+        all_state: whether the source exports all kinds of state. Older versions export only cursors.
+        dead_letters: whether the mirror `<name>.dead` has the dead letters of this one.
+        erasures: by partition, how many erasures of the source were applied. Trailing zeros are omitted.
+    """
+
+    subjects: tuple[str, ...] = ()
+    own: frozenset[str] = frozenset()
+    state_ns: int = 0
+    all_state: bool = False
+    dead_letters: bool = False
+    erasures: tuple[int, ...] = ()
+
+
 @dataclass(frozen=True, slots=True)
 class Mirror:
     """What a mirror copies (`mirrors.py`). It has no address and no secret: each server has its own.
@@ -184,6 +209,7 @@ class Mirror:
         creation_ns: when that stream was created. It tells it from a later one with the same name.
         stopped: whether a promotion has begun. Nothing is copied from then on.
         checks: of the partitions that have needed one, ordered by id.
+        followed: None until the cluster has `FOLLOWING_LEVEL` and has reached the source.
     """
 
     source: str
@@ -191,6 +217,7 @@ class Mirror:
     creation_ns: int
     stopped: bool = False
     checks: tuple[SourceCheck, ...] = ()
+    followed: Followed | None = None
 
     def check_of(self, partition_id: int) -> SourceCheck:
         found = (each for each in self.checks if each.partition == partition_id)
@@ -213,6 +240,7 @@ class Stream:
         guarantees: the settings that elections depend on.
         mirror: what it copies. None for an ordinary stream.
         promoted_at: if it was a mirror, the next offsets of its partitions at the promotion.
+        promoted_state_ns: the time of the consumer state that it had then. 0 if none was copied.
         after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
         more_subjects: what it records besides `subject`, with the same rule for partitions.
     """
@@ -230,6 +258,7 @@ class Stream:
     more_subjects: tuple[str, ...] = ()
     mirror: Mirror | None = None
     promoted_at: tuple[int, ...] = ()
+    promoted_state_ns: int = 0
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -242,6 +271,12 @@ class Stream:
     def partition_subjects(self, partition_id: int) -> tuple[str, ...]:
         """Return all subjects that a partition records, with `partition_subject` first."""
         return tuple(f"{each}.{partition_id}" if partition_id else each for each in self.subjects)
+
+
+def is_unfinished(stream: Stream) -> bool:
+    """Whether a restore has created this stream, and has not ended."""
+    since_creation = Times(stream.creation_ns, stream.creation_ns)
+    return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
 
 
 def subjects_of_request(request: api_pb2.CreateStreamRequest) -> tuple[str, ...]:
@@ -298,6 +333,7 @@ def encode_mirror(mirror: Mirror | None) -> internal_pb2.Mirror | None:
         creation_ns=mirror.creation_ns,
         stopped=mirror.stopped,
         checks=[internal_pb2.SourceCheck(**each._asdict()) for each in mirror.checks],
+        followed=None if mirror.followed is None else encode_followed(mirror.followed),
     )
 
 
@@ -308,7 +344,23 @@ def decode_mirror(message: internal_pb2.Mirror) -> Mirror | None:
     checks = tuple(
         SourceCheck(each.partition, each.unclean_epoch, each.divergence) for each in message.checks
     )
-    return Mirror(message.source, message.stream, message.creation_ns, message.stopped, checks)
+    followed = decode_followed(message.followed) if message.HasField("followed") else None
+    return Mirror(message.source, message.stream, message.creation_ns, message.stopped, checks, followed)
+
+
+def encode_followed(followed: Followed) -> internal_pb2.Followed:
+    return internal_pb2.Followed(**asdict(followed) | {"own": sorted(followed.own)})
+
+
+def decode_followed(message: internal_pb2.Followed) -> Followed:
+    return Followed(
+        tuple(message.subjects),
+        frozenset(message.own),
+        message.state_ns,
+        message.all_state,
+        message.dead_letters,
+        tuple(message.erasures),
+    )
 
 
 def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:

@@ -575,6 +575,7 @@ def _encode_stream(stream: Stream) -> internal_pb2.StreamState:
         resume_all=stream.resume_all,
         mirror=encode_mirror(stream.mirror),
         promoted_at=stream.promoted_at,
+        promoted_state_ns=stream.promoted_state_ns,
         guarantees=encode_guarantees(stream.guarantees),
         after_deletion=stream.after_deletion,
     )
@@ -616,6 +617,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> Stream:
         resume_all=message.resume_all,
         mirror=decode_mirror(message.mirror),
         promoted_at=tuple(message.promoted_at),
+        promoted_state_ns=message.promoted_state_ns,
         guarantees=decode_guarantees(message.guarantees),
         after_deletion=message.after_deletion,
     )

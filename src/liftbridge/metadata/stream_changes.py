@@ -15,7 +15,7 @@ from dataclasses import replace
 from liftbridge.metadata.elections import with_isr
 from liftbridge.metadata.erasures import check_room, with_erased
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.model import Guarantees, Partition, Stream, StreamSettings
+from liftbridge.metadata.model import Guarantees, Mirror, Partition, Stream, StreamSettings
 from liftbridge.metadata.pausing import no_such_partition
 from liftbridge.metadata.stream_operations import EditStream, EraseMessages, PurgeStream, StreamOperation
 from liftbridge.metadata.stream_subjects import edited_subjects
@@ -68,7 +68,17 @@ def changed(index: int, stream: Stream, operation: StreamOperation) -> Stream:
         more_subjects=edited_subjects(stream, operation.add_subjects, operation.remove_subjects)[1:],
         guarantees=guarantees,
         partitions=tuple(_with_guarantees(index, each, guarantees) for each in stream.partitions),
+        mirror=_with_own_settings(stream.mirror, operation),
     )
+
+
+def _with_own_settings(mirror: Mirror | None, operation: EditStream) -> Mirror | None:
+    """A setting that is edited in a mirror stops following its source, and one that is reset follows
+    again."""
+    if mirror is None or mirror.followed is None:
+        return mirror
+    own = mirror.followed.own.union(operation.settings.given()).difference(operation.reset)
+    return replace(mirror, followed=replace(mirror.followed, own=own))
 
 
 def edited(settings: StreamSettings, changes: StreamSettings, reset: tuple[str, ...]) -> StreamSettings:

@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import re
 import unicodedata
+import uuid
 from collections.abc import Collection, Sequence
 
 from liftbridge.metadata.errors import invalid
 from liftbridge.metadata.model import Stream, StreamSettings
 from liftbridge.metadata.words import ACTIVITY_STREAM as ACTIVITY_STREAM
 from liftbridge.metadata.words import CURSORS_STREAM as CURSORS_STREAM
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.metadata.words import RESERVED_NAMES as RESERVED_NAMES
 from liftbridge.stream_settings import FIELDS
 
@@ -38,6 +40,7 @@ _NAME = re.compile(r"(?:[\w.:@-]|%[0-9A-Fa-f]{2})+")
 _NATS_TOKENS = frozenset({"$SYS", "$JS", "$NRG"})
 # Spaces and control characters, which NATS does not allow in subjects and groups.
 _UNFIT = re.compile(r"[\x00-\x20\x7f]")
+_DEAD_LETTER_SUBJECT = re.compile(r"([^.]+)\.dead\.[0-9a-f]{32}")
 _SUBJECT = re.compile(rb"[^\x00-\x20\x7f.]+(?:\.[^\x00-\x20\x7f.]+)*")
 
 
@@ -50,6 +53,7 @@ def check_create_stream(
     settings: StreamSettings,
     namespace: str,
     more_subjects: Sequence[str] = (),
+    is_copy: bool = False,
 ) -> int:
     """Check a client's request to create a stream, without the cluster state.
 
@@ -58,6 +62,8 @@ def check_create_stream(
         settings: the overrides in the request.
         namespace: the cluster's namespace; subjects below it are internal.
         more_subjects: each is checked by itself. `stream_subjects.py` compares them.
+        is_copy: whether it is restored or a mirror. Only then may it have the subject of a dead-letter
+            stream.
 
     Returns the number of partitions to create. Raises MetadataError INVALID_ARGUMENT.
     """
@@ -67,7 +73,8 @@ def check_create_stream(
     if name in RESERVED_NAMES:
         raise invalid(f"the stream name {name!r} is reserved for the server's own stream; choose another")
     _check_name(name)
-    _check_foreign_subject(subject, namespace)
+    if not is_copy or dead_letter_namespace(name, subject) != namespace:
+        _check_foreign_subject(subject, namespace)
     _check_group(group)
     partitions = resolve_partitions(partitions, subject)
     check_settings(settings)
@@ -217,6 +224,17 @@ def check_publish_subject(subject: bytes) -> None:
 def belongs_to_servers(subject: str, namespace: str) -> bool:
     """Whether the servers of a cluster use a NATS subject among themselves."""
     return subject.split(".", 1)[0] == namespace
+
+
+def dead_letter_subject(namespace: str, origin: uuid.UUID) -> str:
+    """Return the subject of a dead-letter stream that the servers create. No other stream records it."""
+    return f"{namespace}.dead.{origin.hex}"
+
+
+def dead_letter_namespace(name: str, subject: str) -> str | None:
+    """Return the namespace of the cluster that has created a dead-letter stream. None for other streams."""
+    found = _DEAD_LETTER_SUBJECT.fullmatch(subject) if name.endswith(DEAD_LETTER_SUFFIX) else None
+    return found and found[1]
 
 
 def records_requests(subject: str) -> bool:

@@ -7,13 +7,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Block(_message.Message):
-    __slots__ = ("header", "stream", "cursors", "messages", "partition_end", "end", "summary", "stored_partition")
+    __slots__ = ("header", "stream", "cursors", "messages", "partition_end", "end", "states", "summary", "stored_partition")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     CURSORS_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     PARTITION_END_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    STATES_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     STORED_PARTITION_FIELD_NUMBER: _ClassVar[int]
     header: Header
@@ -22,9 +23,10 @@ class Block(_message.Message):
     messages: Messages
     partition_end: PartitionEnd
     end: End
+    states: States
     summary: Summary
     stored_partition: StoredPartition
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., stream: _Optional[_Union[Stream, _Mapping]] = ..., cursors: _Optional[_Union[Cursors, _Mapping]] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., partition_end: _Optional[_Union[PartitionEnd, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., stored_partition: _Optional[_Union[StoredPartition, _Mapping]] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., stream: _Optional[_Union[Stream, _Mapping]] = ..., cursors: _Optional[_Union[Cursors, _Mapping]] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., partition_end: _Optional[_Union[PartitionEnd, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., states: _Optional[_Union[States, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., stored_partition: _Optional[_Union[StoredPartition, _Mapping]] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("created", "cluster_id", "streams")
@@ -37,16 +39,75 @@ class Header(_message.Message):
     def __init__(self, created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("name", "definition", "readonly", "created")
+    __slots__ = ("name", "definition", "readonly", "created", "in_effect", "has_all_state", "state_time")
     NAME_FIELD_NUMBER: _ClassVar[int]
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     READONLY_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
+    IN_EFFECT_FIELD_NUMBER: _ClassVar[int]
+    HAS_ALL_STATE_FIELD_NUMBER: _ClassVar[int]
+    STATE_TIME_FIELD_NUMBER: _ClassVar[int]
     name: str
     definition: bytes
     readonly: _containers.RepeatedScalarFieldContainer[int]
     created: int
-    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ...) -> None: ...
+    in_effect: bytes
+    has_all_state: bool
+    state_time: int
+    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ...) -> None: ...
+
+class State(_message.Message):
+    __slots__ = ("partition", "name", "cursor", "queue", "erasures")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    ERASURES_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    name: str
+    cursor: int
+    queue: Queue
+    erasures: Erasures
+    def __init__(self, partition: _Optional[int] = ..., name: _Optional[str] = ..., cursor: _Optional[int] = ..., queue: _Optional[_Union[Queue, _Mapping]] = ..., erasures: _Optional[_Union[Erasures, _Mapping]] = ...) -> None: ...
+
+class States(_message.Message):
+    __slots__ = ("stream", "items")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    items: _containers.RepeatedCompositeFieldContainer[State]
+    def __init__(self, stream: _Optional[str] = ..., items: _Optional[_Iterable[_Union[State, _Mapping]]] = ...) -> None: ...
+
+class Queue(_message.Message):
+    __slots__ = ("parts", "partitions", "reach", "has_letters", "letters_end", "continues")
+    class PartsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    REACH_FIELD_NUMBER: _ClassVar[int]
+    HAS_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    LETTERS_END_FIELD_NUMBER: _ClassVar[int]
+    CONTINUES_FIELD_NUMBER: _ClassVar[int]
+    parts: _containers.ScalarMap[str, bytes]
+    partitions: int
+    reach: int
+    has_letters: bool
+    letters_end: int
+    continues: bool
+    def __init__(self, parts: _Optional[_Mapping[str, bytes]] = ..., partitions: _Optional[int] = ..., reach: _Optional[int] = ..., has_letters: bool = ..., letters_end: _Optional[int] = ..., continues: bool = ...) -> None: ...
+
+class Erasures(_message.Message):
+    __slots__ = ("offsets", "forgotten")
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    forgotten: int
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., forgotten: _Optional[int] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")
@@ -99,18 +160,20 @@ class End(_message.Message):
     def __init__(self, messages: _Optional[int] = ..., gaps: _Optional[_Iterable[_Union[Gap, _Mapping]]] = ...) -> None: ...
 
 class Gap(_message.Message):
-    __slots__ = ("stream", "partitions", "reason", "deleted", "positions")
+    __slots__ = ("stream", "partitions", "reason", "deleted", "positions", "denied")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    DENIED_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partitions: _containers.RepeatedScalarFieldContainer[int]
     reason: str
     deleted: bool
     positions: bool
-    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., deleted: bool = ..., positions: bool = ...) -> None: ...
+    denied: bool
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., deleted: bool = ..., positions: bool = ..., denied: bool = ...) -> None: ...
 
 class Summary(_message.Message):
     __slots__ = ("number", "created", "cluster_id", "run", "parent_run", "complete", "streams", "messages", "bytes", "new_bytes")
@@ -137,7 +200,7 @@ class Summary(_message.Message):
     def __init__(self, number: _Optional[int] = ..., created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., run: _Optional[str] = ..., parent_run: _Optional[str] = ..., complete: bool = ..., streams: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., new_bytes: _Optional[int] = ...) -> None: ...
 
 class StoredPartition(_message.Message):
-    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures")
+    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -146,6 +209,7 @@ class StoredPartition(_message.Message):
     COMPACTED_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     first_offset: int
@@ -154,10 +218,11 @@ class StoredPartition(_message.Message):
     compacted: bool
     objects: _containers.RepeatedCompositeFieldContainer[StoredObject]
     erasures: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ...) -> None: ...
+    knows_expiry: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ...) -> None: ...
 
 class StoredObject(_message.Message):
-    __slots__ = ("name", "bytes", "messages", "first_offset", "last_offset", "first_time", "newest_time", "checksum", "last_checksum")
+    __slots__ = ("name", "bytes", "messages", "first_offset", "last_offset", "first_time", "newest_time", "checksum", "last_checksum", "expires")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -167,6 +232,7 @@ class StoredObject(_message.Message):
     NEWEST_TIME_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     LAST_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_FIELD_NUMBER: _ClassVar[int]
     name: str
     bytes: int
     messages: int
@@ -176,4 +242,5 @@ class StoredObject(_message.Message):
     newest_time: int
     checksum: int
     last_checksum: int
-    def __init__(self, name: _Optional[str] = ..., bytes: _Optional[int] = ..., messages: _Optional[int] = ..., first_offset: _Optional[int] = ..., last_offset: _Optional[int] = ..., first_time: _Optional[int] = ..., newest_time: _Optional[int] = ..., checksum: _Optional[int] = ..., last_checksum: _Optional[int] = ...) -> None: ...
+    expires: int
+    def __init__(self, name: _Optional[str] = ..., bytes: _Optional[int] = ..., messages: _Optional[int] = ..., first_offset: _Optional[int] = ..., last_offset: _Optional[int] = ..., first_time: _Optional[int] = ..., newest_time: _Optional[int] = ..., checksum: _Optional[int] = ..., last_checksum: _Optional[int] = ..., expires: _Optional[int] = ...) -> None: ...

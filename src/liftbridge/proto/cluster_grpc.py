@@ -48,10 +48,16 @@ class ClusterServicer(purerpc.Servicer):
     async def ExportStream(self, input_message):
         raise NotImplementedError()
 
+    async def PlanRestore(self, input_message):
+        raise NotImplementedError()
+
     async def BeginRestore(self, input_message):
         raise NotImplementedError()
 
     async def RestoreMessages(self, input_message):
+        raise NotImplementedError()
+
+    async def RestoreState(self, input_message):
         raise NotImplementedError()
 
     async def CreateMirror(self, input_message):
@@ -213,6 +219,15 @@ class ClusterServicer(purerpc.Servicer):
             )
         )
         service_obj.add_method(
+            "PlanRestore",
+            self.PlanRestore,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanRestoreRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanRestoreResponse,
+            )
+        )
+        service_obj.add_method(
             "BeginRestore",
             self.BeginRestore,
             purerpc.RPCSignature(
@@ -228,6 +243,15 @@ class ClusterServicer(purerpc.Servicer):
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.RestoreMessagesRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.RestoreMessagesResponse,
+            )
+        )
+        service_obj.add_method(
+            "RestoreState",
+            self.RestoreState,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreStateRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreStateResponse,
             )
         )
         service_obj.add_method(
@@ -413,6 +437,14 @@ class ClusterStub:
                 liftbridge_dot_proto_dot_cluster__pb2.ExportStreamResponse,
             )
         )
+        self.PlanRestore = self._client.get_method_stub(
+            "PlanRestore",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanRestoreRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanRestoreResponse,
+            )
+        )
         self.BeginRestore = self._client.get_method_stub(
             "BeginRestore",
             purerpc.RPCSignature(
@@ -427,6 +459,14 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.RestoreMessagesRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.RestoreMessagesResponse,
+            )
+        )
+        self.RestoreState = self._client.get_method_stub(
+            "RestoreState",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreStateRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreStateResponse,
             )
         )
         self.CreateMirror = self._client.get_method_stub(

@@ -315,7 +315,7 @@ class PartitionProblem(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., problem: _Optional[_Union[Problem, _Mapping]] = ...) -> None: ...
 
 class StreamDescription(_message.Message):
-    __slots__ = ("stream", "partitions", "first", "next", "high_watermark", "received", "stream_id", "bytes", "oldest_time", "newest_time", "messages_in", "bytes_in", "messages_out", "bytes_out", "settings", "mirror_lag", "mirror_time", "erasures")
+    __slots__ = ("stream", "partitions", "first", "next", "high_watermark", "received", "stream_id", "bytes", "oldest_time", "newest_time", "messages_in", "bytes_in", "messages_out", "bytes_out", "settings", "mirror_lag", "mirror_time", "mirror_state_time", "erasures")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
@@ -333,6 +333,7 @@ class StreamDescription(_message.Message):
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     MIRROR_LAG_FIELD_NUMBER: _ClassVar[int]
     MIRROR_TIME_FIELD_NUMBER: _ClassVar[int]
+    MIRROR_STATE_TIME_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partitions: _containers.RepeatedScalarFieldContainer[int]
@@ -351,8 +352,9 @@ class StreamDescription(_message.Message):
     settings: StreamSettings
     mirror_lag: _containers.RepeatedScalarFieldContainer[int]
     mirror_time: _containers.RepeatedScalarFieldContainer[int]
+    mirror_state_time: _containers.RepeatedScalarFieldContainer[int]
     erasures: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., mirror_lag: _Optional[_Iterable[int]] = ..., mirror_time: _Optional[_Iterable[int]] = ..., erasures: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., mirror_lag: _Optional[_Iterable[int]] = ..., mirror_time: _Optional[_Iterable[int]] = ..., mirror_state_time: _Optional[_Iterable[int]] = ..., erasures: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
     __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "own")
@@ -779,14 +781,16 @@ class DescribeReadersResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ..., queues: _Optional[_Iterable[_Union[QueueReader, _Mapping]]] = ...) -> None: ...
 
 class ExportStreamRequest(_message.Message):
-    __slots__ = ("stream", "after", "partial")
+    __slots__ = ("stream", "after", "partial", "all_state")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    ALL_STATE_FIELD_NUMBER: _ClassVar[int]
     stream: str
     after: bytes
     partial: bool
-    def __init__(self, stream: _Optional[str] = ..., after: _Optional[bytes] = ..., partial: bool = ...) -> None: ...
+    all_state: bool
+    def __init__(self, stream: _Optional[str] = ..., after: _Optional[bytes] = ..., partial: bool = ..., all_state: bool = ...) -> None: ...
 
 class StreamCursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")
@@ -799,46 +803,56 @@ class StreamCursor(_message.Message):
     def __init__(self, cursor_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ExportStreamResponse(_message.Message):
-    __slots__ = ("definition", "readonly", "cursors", "last", "problem")
+    __slots__ = ("definition", "readonly", "cursors", "last", "problem", "description", "state")
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     READONLY_FIELD_NUMBER: _ClassVar[int]
     CURSORS_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
     definition: bytes
     readonly: _containers.RepeatedScalarFieldContainer[int]
     cursors: _containers.RepeatedCompositeFieldContainer[StreamCursor]
     last: bytes
     problem: str
-    def __init__(self, definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., cursors: _Optional[_Iterable[_Union[StreamCursor, _Mapping]]] = ..., last: _Optional[bytes] = ..., problem: _Optional[str] = ...) -> None: ...
+    description: bytes
+    state: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., cursors: _Optional[_Iterable[_Union[StreamCursor, _Mapping]]] = ..., last: _Optional[bytes] = ..., problem: _Optional[str] = ..., description: _Optional[bytes] = ..., state: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class CreateMirrorRequest(_message.Message):
-    __slots__ = ("stream", "source", "source_stream", "subject", "replication_factor", "settings")
+    __slots__ = ("stream", "source", "source_stream", "subject", "replication_factor", "settings", "dry_run")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     SOURCE_STREAM_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     stream: str
     source: str
     source_stream: str
     subject: str
     replication_factor: int
     settings: StreamSettings
-    def __init__(self, stream: _Optional[str] = ..., source: _Optional[str] = ..., source_stream: _Optional[str] = ..., subject: _Optional[str] = ..., replication_factor: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ...) -> None: ...
+    dry_run: bool
+    def __init__(self, stream: _Optional[str] = ..., source: _Optional[str] = ..., source_stream: _Optional[str] = ..., subject: _Optional[str] = ..., replication_factor: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., dry_run: bool = ...) -> None: ...
 
 class CreateMirrorResponse(_message.Message):
-    __slots__ = ("source", "partitions", "replication_factor", "subject")
+    __slots__ = ("source", "partitions", "replication_factor", "subject", "warnings", "dry_run")
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     source: str
     partitions: int
     replication_factor: int
     subject: str
-    def __init__(self, source: _Optional[str] = ..., partitions: _Optional[int] = ..., replication_factor: _Optional[int] = ..., subject: _Optional[str] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    dry_run: bool
+    def __init__(self, source: _Optional[str] = ..., partitions: _Optional[int] = ..., replication_factor: _Optional[int] = ..., subject: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., dry_run: bool = ...) -> None: ...
 
 class PromoteMirrorRequest(_message.Message):
     __slots__ = ("stream", "catch_up_ms")
@@ -859,10 +873,56 @@ class PromotedPartition(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., last_offset: _Optional[int] = ..., missing: _Optional[int] = ...) -> None: ...
 
 class PromoteMirrorResponse(_message.Message):
-    __slots__ = ("partitions",)
+    __slots__ = ("partitions", "consumer_state_time", "warnings")
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_STATE_TIME_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     partitions: _containers.RepeatedCompositeFieldContainer[PromotedPartition]
-    def __init__(self, partitions: _Optional[_Iterable[_Union[PromotedPartition, _Mapping]]] = ...) -> None: ...
+    consumer_state_time: int
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, partitions: _Optional[_Iterable[_Union[PromotedPartition, _Mapping]]] = ..., consumer_state_time: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class PlanRestoreRequest(_message.Message):
+    __slots__ = ("stream", "description", "settings", "has_cursors", "has_queues")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    HAS_CURSORS_FIELD_NUMBER: _ClassVar[int]
+    HAS_QUEUES_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    description: bytes
+    settings: StreamSettings
+    has_cursors: bool
+    has_queues: bool
+    def __init__(self, stream: _Optional[str] = ..., description: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., has_cursors: bool = ..., has_queues: bool = ...) -> None: ...
+
+class PlanRestoreResponse(_message.Message):
+    __slots__ = ("definition", "replication_factor", "max_request_bytes", "queues_refusal")
+    DEFINITION_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
+    MAX_REQUEST_BYTES_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    definition: bytes
+    replication_factor: int
+    max_request_bytes: int
+    queues_refusal: str
+    def __init__(self, definition: _Optional[bytes] = ..., replication_factor: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., queues_refusal: _Optional[str] = ...) -> None: ...
+
+class RestoreStateRequest(_message.Message):
+    __slots__ = ("stream", "restore_id", "created", "state")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_ID_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    restore_id: bytes
+    created: int
+    state: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, stream: _Optional[str] = ..., restore_id: _Optional[bytes] = ..., created: _Optional[int] = ..., state: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class RestoreStateResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class BeginRestoreRequest(_message.Message):
     __slots__ = ("definition", "restore_id")

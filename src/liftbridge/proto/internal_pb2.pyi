@@ -22,6 +22,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CHECK_MIRROR: _ClassVar[OperationKind]
     STOP_MIRROR: _ClassVar[OperationKind]
     PROMOTE_MIRROR: _ClassVar[OperationKind]
+    FOLLOW_SOURCE: _ClassVar[OperationKind]
     ALTER_ISR: _ClassVar[OperationKind]
     CHANGE_LEADERS: _ClassVar[OperationKind]
     REASSIGN_PARTITIONS: _ClassVar[OperationKind]
@@ -51,6 +52,7 @@ ERASE_MESSAGES: OperationKind
 CHECK_MIRROR: OperationKind
 STOP_MIRROR: OperationKind
 PROMOTE_MIRROR: OperationKind
+FOLLOW_SOURCE: OperationKind
 ALTER_ISR: OperationKind
 CHANGE_LEADERS: OperationKind
 REASSIGN_PARTITIONS: OperationKind
@@ -617,7 +619,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "guarantees", "after_deletion", "more_subjects")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -628,6 +630,7 @@ class StreamState(_message.Message):
     RESUME_ALL_FIELD_NUMBER: _ClassVar[int]
     MIRROR_FIELD_NUMBER: _ClassVar[int]
     PROMOTED_AT_FIELD_NUMBER: _ClassVar[int]
+    PROMOTED_STATE_NS_FIELD_NUMBER: _ClassVar[int]
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
     AFTER_DELETION_FIELD_NUMBER: _ClassVar[int]
     MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
@@ -641,24 +644,65 @@ class StreamState(_message.Message):
     resume_all: bool
     mirror: Mirror
     promoted_at: _containers.RepeatedScalarFieldContainer[int]
+    promoted_state_ns: int
     guarantees: Guarantees
     after_deletion: int
     more_subjects: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Mirror(_message.Message):
-    __slots__ = ("source", "stream", "creation_ns", "stopped", "checks")
+    __slots__ = ("source", "stream", "creation_ns", "stopped", "checks", "followed")
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     CREATION_NS_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     CHECKS_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWED_FIELD_NUMBER: _ClassVar[int]
     source: str
     stream: str
     creation_ns: int
     stopped: bool
     checks: _containers.RepeatedCompositeFieldContainer[SourceCheck]
-    def __init__(self, source: _Optional[str] = ..., stream: _Optional[str] = ..., creation_ns: _Optional[int] = ..., stopped: bool = ..., checks: _Optional[_Iterable[_Union[SourceCheck, _Mapping]]] = ...) -> None: ...
+    followed: Followed
+    def __init__(self, source: _Optional[str] = ..., stream: _Optional[str] = ..., creation_ns: _Optional[int] = ..., stopped: bool = ..., checks: _Optional[_Iterable[_Union[SourceCheck, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ...) -> None: ...
+
+class Followed(_message.Message):
+    __slots__ = ("subjects", "own", "state_ns", "all_state", "dead_letters", "erasures")
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    OWN_FIELD_NUMBER: _ClassVar[int]
+    STATE_NS_FIELD_NUMBER: _ClassVar[int]
+    ALL_STATE_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    ERASURES_FIELD_NUMBER: _ClassVar[int]
+    subjects: _containers.RepeatedScalarFieldContainer[str]
+    own: _containers.RepeatedScalarFieldContainer[str]
+    state_ns: int
+    all_state: bool
+    dead_letters: bool
+    erasures: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, subjects: _Optional[_Iterable[str]] = ..., own: _Optional[_Iterable[str]] = ..., state_ns: _Optional[int] = ..., all_state: bool = ..., dead_letters: bool = ..., erasures: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class FollowSource(_message.Message):
+    __slots__ = ("name", "stream_id", "settings", "guarantees", "followed")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    GUARANTEES_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    settings: StreamSettings
+    guarantees: Guarantees
+    followed: Followed
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ...) -> None: ...
+
+class MirrorStateResult(_message.Message):
+    __slots__ = ("problem", "lasting")
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    LASTING_FIELD_NUMBER: _ClassVar[int]
+    problem: str
+    lasting: bool
+    def __init__(self, problem: _Optional[str] = ..., lasting: bool = ...) -> None: ...
 
 class SourceCheck(_message.Message):
     __slots__ = ("partition", "unclean_epoch", "divergence")
@@ -689,32 +733,38 @@ class StopMirror(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ...) -> None: ...
 
 class PromoteMirror(_message.Message):
-    __slots__ = ("name", "stream_id", "next_offsets", "leader_epochs")
+    __slots__ = ("name", "stream_id", "next_offsets", "leader_epochs", "state_ns")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSETS_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    STATE_NS_FIELD_NUMBER: _ClassVar[int]
     name: str
     stream_id: bytes
     next_offsets: _containers.RepeatedScalarFieldContainer[int]
     leader_epochs: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., next_offsets: _Optional[_Iterable[int]] = ..., leader_epochs: _Optional[_Iterable[int]] = ...) -> None: ...
+    state_ns: int
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., next_offsets: _Optional[_Iterable[int]] = ..., leader_epochs: _Optional[_Iterable[int]] = ..., state_ns: _Optional[int] = ...) -> None: ...
 
 class MirrorEnds(_message.Message):
     __slots__ = ("ends",)
     class End(_message.Message):
-        __slots__ = ("partition", "leader_epoch", "next_offset", "committed", "source_end")
+        __slots__ = ("partition", "leader_epoch", "next_offset", "committed", "source_end", "complete_ns", "state_ns")
         PARTITION_FIELD_NUMBER: _ClassVar[int]
         LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
         NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
         COMMITTED_FIELD_NUMBER: _ClassVar[int]
         SOURCE_END_FIELD_NUMBER: _ClassVar[int]
+        COMPLETE_NS_FIELD_NUMBER: _ClassVar[int]
+        STATE_NS_FIELD_NUMBER: _ClassVar[int]
         partition: int
         leader_epoch: int
         next_offset: int
         committed: int
         source_end: int
-        def __init__(self, partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: _Optional[int] = ..., source_end: _Optional[int] = ...) -> None: ...
+        complete_ns: int
+        state_ns: int
+        def __init__(self, partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: _Optional[int] = ..., source_end: _Optional[int] = ..., complete_ns: _Optional[int] = ..., state_ns: _Optional[int] = ...) -> None: ...
     ENDS_FIELD_NUMBER: _ClassVar[int]
     ends: _containers.RepeatedCompositeFieldContainer[MirrorEnds.End]
     def __init__(self, ends: _Optional[_Iterable[_Union[MirrorEnds.End, _Mapping]]] = ...) -> None: ...
@@ -788,20 +838,22 @@ class ClusterSnapshot(_message.Message):
     def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., inherited_level: _Optional[int] = ..., upgraded_index: _Optional[int] = ...) -> None: ...
 
 class Cursor(_message.Message):
-    __slots__ = ("stream", "partition", "cursor_id", "offset", "stream_id", "after_deletion")
+    __slots__ = ("stream", "partition", "cursor_id", "offset", "stream_id", "after_deletion", "copied")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     CURSOR_ID_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     AFTER_DELETION_FIELD_NUMBER: _ClassVar[int]
+    COPIED_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     cursor_id: str
     offset: int
     stream_id: bytes
     after_deletion: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., cursor_id: _Optional[str] = ..., offset: _Optional[int] = ..., stream_id: _Optional[bytes] = ..., after_deletion: _Optional[int] = ...) -> None: ...
+    copied: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., cursor_id: _Optional[str] = ..., offset: _Optional[int] = ..., stream_id: _Optional[bytes] = ..., after_deletion: _Optional[int] = ..., copied: bool = ...) -> None: ...
 
 class CursorQuery(_message.Message):
     __slots__ = ("partition", "prefix", "stream", "after", "most")

@@ -34,7 +34,7 @@ class Fence(_message.Message):
     def __init__(self, name: _Optional[_Union[Name, _Mapping]] = ..., stream_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., run: _Optional[int] = ..., number: _Optional[int] = ..., partitions: _Optional[int] = ...) -> None: ...
 
 class Head(_message.Message):
-    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead", "log_epoch")
+    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "origin", "copied_end", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead", "log_epoch")
     NEXT_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
     AHEAD_FIELD_NUMBER: _ClassVar[int]
@@ -43,6 +43,8 @@ class Head(_message.Message):
     RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     ABSENT_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    COPIED_END_FIELD_NUMBER: _ClassVar[int]
     DEAD_STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     DEAD_FROM_FIELD_NUMBER: _ClassVar[int]
     DEAD_UNTIL_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +64,8 @@ class Head(_message.Message):
     retry_delay_ms: int
     max_retry_delay_ms: int
     absent: int
+    origin: bytes
+    copied_end: int
     dead_stream_id: bytes
     dead_from: int
     dead_until: int
@@ -73,7 +77,7 @@ class Head(_message.Message):
     dead_letters: int
     dead: int
     log_epoch: int
-    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ..., log_epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., origin: _Optional[bytes] = ..., copied_end: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ..., log_epoch: _Optional[int] = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("worker", "offsets")
@@ -135,12 +139,16 @@ class StoreRequest(_message.Message):
         CREATE: _ClassVar[StoreRequest.Kind]
         WRITE: _ClassVar[StoreRequest.Kind]
         DELETE: _ClassVar[StoreRequest.Kind]
+        COPY: _ClassVar[StoreRequest.Kind]
+        COPY_MORE: _ClassVar[StoreRequest.Kind]
     LIST: StoreRequest.Kind
     READ: StoreRequest.Kind
     OPEN: StoreRequest.Kind
     CREATE: StoreRequest.Kind
     WRITE: StoreRequest.Kind
     DELETE: StoreRequest.Kind
+    COPY: StoreRequest.Kind
+    COPY_MORE: StoreRequest.Kind
     class PartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]

@@ -482,6 +482,8 @@ class Queue:
         """Go back if the log has lost messages that were read, because new ones get their offsets. Call this
         first, with `Log.epochs`. Returns whether it went back."""
         state, jobs = self.state, self._jobs
+        if state.copied_end is not None:
+            next_offset, self.changed = min(next_offset, state.copied_end), True
         kept = min((next_offset, *(first for epoch, first in epochs if epoch > state.log_epoch)))
         if kept >= max(state.next, max(state.ahead, default=0) + bool(state.ahead)):
             return False

@@ -54,6 +54,7 @@ class Letters:
         first, until: the letters of the jobs that are dead now are between these offsets.
         recent: the jobs that died last. A late `done` for one of them must not be confirmed.
         unknown_below: other jobs below this offset may have died, too.
+        origin: in a restored or mirrored queue, the UUID of the stream that its letters name.
     """
 
     stream_id: bytes = b""
@@ -61,6 +62,7 @@ class Letters:
     until: int = 0
     recent: dict[int, None] = field(default_factory=dict)
     unknown_below: int = 0
+    origin: bytes = b""
 
 
 @dataclass(eq=False, slots=True)
@@ -122,12 +124,14 @@ class QueueState:
 
     Attributes:
         next: the first offset that was not read.
+        copied_end: in a restored or mirrored queue, the offset from which the copy lacks what was read.
         absent: how many offsets from `next` on had no message when the queue was created.
         ahead: offsets from `next` on that an earlier leader has delivered. They are open or finished.
         log_epoch: no message that was read has a later leader epoch.
     """
 
     next: int = 0
+    copied_end: int | None = None
     absent: int = 0
     log_epoch: int = 0
     ahead: set[int] = field(default_factory=set)

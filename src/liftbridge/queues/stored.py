@@ -55,6 +55,7 @@ def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
         plain=ranges_of(jobs.plain),
         ahead=ranges_of(state.ahead),
         dead_stream_id=letters.stream_id,
+        origin=letters.origin,
         dead_from=letters.first,
         dead_until=letters.until,
         **vars(state.settings),
@@ -100,6 +101,7 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
     recent = pb.RecentlyDead.FromString(parts.get(DEAD, b""))
     state = QueueState(
         next=head.next,
+        copied_end=head.copied_end if head.HasField("copied_end") else None,
         absent=head.absent,
         log_epoch=head.log_epoch,
         ahead=offsets_of(head.ahead),
@@ -111,6 +113,7 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
             head.dead_until,
             dict.fromkeys(recent.offsets),
             recent.unknown_below,
+            head.origin,
         ),
     )
     stored = pb.Workers.FromString(parts.get(WORKERS, b""))

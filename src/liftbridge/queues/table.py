@@ -10,6 +10,7 @@ Invariants:
 - The epoch of a queue never goes back. Epochs are indexes of the metadata log, so this also holds for a
   later stream of the same name.
 - A write is applied once and after the one before it, however often it arrives.
+- A copy (`transfer.py`) never replaces the state of a queue that a leader has loaded.
 
 Tests: tests/queues/test_queue_core.py.
 """
@@ -71,6 +72,8 @@ class QueueTable:
         asked = request.fence
         parts = self._parts(asked.name)
         fence = pb.Fence.FromString(parts.get(FENCE, b""))
+        if request.kind in (Request.COPY, Request.COPY_MORE):
+            return Answer(), self._copy(request, fence)
         if request.kind != Request.READ and fence.epoch > asked.epoch:
             return Answer(outcome=Answer.FENCED), []
         if fence.stream_id != asked.stream_id:
@@ -100,6 +103,17 @@ class QueueTable:
                 break
         records = [*self.removal(name), (_key(name, FENCE), fence.SerializeToString())]
         return Answer(added=name.partition >= fence.partitions), records
+
+    def _copy(self, request: Request, fence: pb.Fence) -> list[Record]:
+        asked, stored = request.fence, self._parts(request.fence.name)
+        is_loaded = fence.stream_id == asked.stream_id and fence.run != 0
+        is_of_later_stream = fence.stream_id != asked.stream_id and fence.epoch > asked.epoch
+        if is_loaded or is_of_later_stream:
+            return []
+        parts = {} if request.kind == Request.COPY_MORE else dict.fromkeys(stored, b"")
+        if request.parts:
+            parts |= {**request.parts, FENCE: asked.SerializeToString()}
+        return [(_key(asked.name, part), value) for part, value in parts.items() if value != stored.get(part)]
 
     def _write(self, request: Request, fence: pb.Fence) -> tuple[Answer, list[Record]]:
         asked = request.fence

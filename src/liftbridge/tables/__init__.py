@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Literal
 
-from liftbridge.cli.object_backups import is_url
+from liftbridge.backup import is_url
 from liftbridge.client.subscription import OnGap
 from liftbridge.client.table import Table, TableError
 from liftbridge.client.table_query import Query, Start

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from liftbridge._table import Span, frames_of_backup
-from liftbridge.cli.backup_file import BackupFileError, check_complete, gap_text, read_blocks
+from liftbridge.backup.file_format import BackupFileError, check_complete, gap_text, read_blocks
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.subscription import logger
 from liftbridge.client.table import Piece, TableError

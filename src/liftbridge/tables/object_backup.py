@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from itertools import dropwhile
 
 from liftbridge._table import Span
-from liftbridge.cli.backup_file import gap_text
-from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.object_backups.reading import Reader, objects_until
+from liftbridge.backup.file_format import gap_text
+from liftbridge.backup.objects.reading import Reader, objects_until
+from liftbridge.backup.reporting import BackupError, Failure
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.subscription import logger
 from liftbridge.client.table import Piece, TableError
@@ -34,7 +34,7 @@ class ObjectBackup:
         self._query = query
         with _table_errors():
             self._reader = Reader(url, lambda text: logger.warning("%s", text))
-            manifest = self._reader.manifest(None if query.until == LATEST else query.until)
+            manifest = self._manifest = self._reader.manifest(None if query.until == LATEST else query.until)
         store = self._reader.store
         if query.stream not in manifest.streams:
             text = f"{store} has no stream {query.stream!r}; it has {', '.join(manifest.streams) or 'none'}"
@@ -57,7 +57,7 @@ class ObjectBackup:
                 span = Span(
                     max(query.first or 0, partition.first_offset), query.last, query.since, query.until
                 )
-                for blocks in self._reader.contents(objects):
+                for blocks in self._reader.contents(self._manifest, partition, objects):
                     done += 1
                     for block in blocks:
                         yield Piece(number, taken(block.messages, span, self._reader.store), done / total)
@@ -77,7 +77,7 @@ class ObjectBackup:
 def _table_errors() -> Iterator[None]:
     try:
         yield
-    except CommandError as error:
-        if error.status is Exit.NOT_FOUND:
+    except BackupError as error:
+        if error.failure is Failure.NOT_FOUND:
             raise NotFoundError(StatusCode.NOT_FOUND, str(error)) from None
         raise TableError(str(error)) from None

@@ -242,7 +242,8 @@ class ApiServicer(api_grpc.APIServicer):
                 raise ended(partition)
             if consumer.groupId and partition.state is not State.LEADING:
                 raise rpc_error(
-                    StatusCode.INVALID_ARGUMENT, "a consumer of a group reads from the leader; not readISRReplica"
+                    StatusCode.INVALID_ARGUMENT,
+                    "a consumer of a group reads from the leader; not readISRReplica",
                 )
             if consumer.groupId:
                 self._groups.fences.check(partition, consumer)

@@ -155,6 +155,17 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> cluster_pb2.ExportStreamResponse:
         return await self._restoring.export(input_message)
 
+    async def PlanRestore(
+        self, input_message: cluster_pb2.PlanRestoreRequest, request: Request
+    ) -> cluster_pb2.PlanRestoreResponse:
+        return await self._restoring.plan(input_message)
+
+    async def RestoreState(
+        self, input_message: cluster_pb2.RestoreStateRequest, request: Request
+    ) -> cluster_pb2.RestoreStateResponse:
+        await self._restoring.store_state(input_message)
+        return cluster_pb2.RestoreStateResponse()
+
     async def BeginRestore(
         self, input_message: cluster_pb2.BeginRestoreRequest, request: Request
     ) -> cluster_pb2.BeginRestoreResponse:
@@ -179,9 +190,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def PromoteMirror(
         self, input_message: cluster_pb2.PromoteMirrorRequest, request: Request
     ) -> cluster_pb2.PromoteMirrorResponse:
-        return cluster_pb2.PromoteMirrorResponse(
-            partitions=await self._mirrors.promotion.promote(input_message)
-        )
+        return await self._mirrors.promotion.promote(input_message)
 
     async def EditStream(
         self, input_message: cluster_pb2.EditStreamRequest, request: Request

@@ -14,6 +14,7 @@ Tests: tests/server/test_server_erasures.py, tests/clustering/test_erasures.py.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 import trio
@@ -28,7 +29,7 @@ from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
 from liftbridge.log import CorruptBatchError, Log, LogError
-from liftbridge.metadata.erasures import KEPT, check_offsets
+from liftbridge.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.features import check_level
 from liftbridge.metadata.model import Partition as PartitionModel
@@ -46,6 +47,8 @@ ERASURE_STATE = "streams.erasure_state"
 WORK_SECONDS = 2.0
 # How much longer the answer of a replica may take.
 ANSWER_SECONDS = 2.0
+
+_logger = logging.getLogger("liftbridge.cleaner")
 
 
 class Erasing:
@@ -96,6 +99,27 @@ class Erasing:
                 reason = answer.hindrance or "it is still writing the segment again"
                 response.pending.add(broker=broker, reason=reason, working=not answer.hindrance)
         return response
+
+    async def copy_erasures(
+        self, stream: Stream, partition: int, offsets: Sequence[int], *, only_stored: bool = False
+    ) -> None:
+        """Erase offsets that the original of a restored stream or a mirror has erased. With `only_stored`,
+        those without a message are skipped. This does not wait for the replicas. Raises MetadataError."""
+        request = cluster_pb2.DeleteMessagesRequest(
+            stream=stream.name, stream_id=str(stream.stream_id), partition=partition
+        )
+        remembered = set(self._chosen(request)[1].erasures.offsets)
+        wanted = [each for each in offsets if each not in remembered]
+        for first in range(0, len(wanted), MAX_AT_ONCE):
+            new = sorted(wanted[first : first + MAX_AT_ONCE])
+            plan = await self._plan(request, new)
+            if new := sorted(set(new).difference(plan.empty if only_stored else ())):
+                await self._controller.propose(
+                    await self._operation(*self._chosen(request), new, plan.leader_epoch)
+                )
+                _logger.info(
+                    "%s/%d: %d offsets are erased, as in its original", stream.name, partition, len(new)
+                )
 
     def _chosen(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[Stream, PartitionModel]:
         """Return the partition of a request, which names the stream's UUID from then on."""

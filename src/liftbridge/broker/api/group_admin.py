@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping
 
 from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
 from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
-from liftbridge.broker.internal_streams.cursor_positions import FROM_OLDEST, GROUP_CURSORS
 from liftbridge.broker.internal_streams.cursors import NONE_SET, Cursors
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.time_slices import in_slices
@@ -23,6 +22,7 @@ from liftbridge.metadata.groups import Group, check_ids
 from liftbridge.metadata.pausing import chosen_partitions
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
+from liftbridge.metadata.words import FROM_OLDEST, GROUP_CURSORS
 from liftbridge.proto import cluster_pb2
 
 

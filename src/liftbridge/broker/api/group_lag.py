@@ -26,12 +26,12 @@ import trio
 from liftbridge.broker.api.group_admin import with_unread
 from liftbridge.broker.api.partition_offsets import PartitionOffsets
 from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
-from liftbridge.broker.internal_streams.cursor_positions import FROM_OLDEST, GROUP_CURSORS
 from liftbridge.broker.internal_streams.cursors import partition_of_cursor
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.metadata.model import Partition
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.metadata.words import FROM_OLDEST, GROUP_CURSORS
 
 REFRESH_SECONDS = 10.0
 

@@ -30,7 +30,6 @@ import trio
 
 from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
 from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
-from liftbridge.broker.internal_streams.cursor_positions import FROM_OLDEST, GROUP_CURSORS
 from liftbridge.broker.internal_streams.cursors import Cursors
 from liftbridge.broker.internal_streams.missing_cursors import MissingCursors
 from liftbridge.broker.time_slices import in_slices
@@ -39,10 +38,10 @@ from liftbridge.metadata.groups import Group
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.operations import Operation
 from liftbridge.metadata.state import ClusterState, Outcome
+from liftbridge.metadata.words import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 from liftbridge.proto import api_pb2
 from liftbridge.rpc import RpcFailedError
 
-BEGUN_CURSORS = "__group-begun:"
 _OLDEST = api_pb2.GroupStart(position=api_pb2.EARLIEST)
 
 _logger = logging.getLogger("liftbridge.groups")

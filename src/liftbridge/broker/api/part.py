@@ -23,6 +23,7 @@ from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionO
 from liftbridge.broker.api.queue_servicer import QueueServicer
 from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, ServerHealth
+from liftbridge.broker.api.state_stores import ClusterStores
 from liftbridge.broker.api.stream_admin import PLAN_PURGE, StreamAdmin
 from liftbridge.broker.api.stream_readers import StreamReaders
 from liftbridge.broker.authz.access import Access
@@ -35,6 +36,7 @@ from liftbridge.broker.internal_streams.cursor_listing import LIST, CursorListin
 from liftbridge.broker.internal_streams.cursors import Cursors
 from liftbridge.broker.internal_streams.missing_cursors import STORE_MISSING, MissingCursors
 from liftbridge.broker.internal_streams.publisher import InternalPublisher
+from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroups
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Part, Parts, ServerStartError
@@ -135,13 +137,15 @@ class Api(Part):
         self._clients = ApiServicer(self._parts, cursors, self._groups, group_starts, self._subscriptions)
         self._queues = Queues(self._parts, self.tasks)
         workers = QueueServicer(self._queues, authorizer, self._parts[Quotas])
+        stores = ClusterStores(state, cursors, listing, missing_cursors, self._queues.store, self._erasing)
+        self._parts[Mirrors].use_stores(stores)
         operators = ClusterServicer(
             self._parts,
             self._stream_admin,
             self._health,
             GroupAdmin(controller, cursors, listing, offsets),
             StreamReaders(controller, listing, offsets, self._subscriptions, self._health, workers.admin),
-            Restoring(self._parts, listing, self._health.describe),
+            Restoring(self._parts, stores, self._health.describe),
             erasing=self._erasing,
             explaining=self._explaining,
         )

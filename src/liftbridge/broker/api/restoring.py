@@ -32,9 +32,21 @@ from collections.abc import Iterable
 import trio
 from google.protobuf.message import DecodeError
 
+from liftbridge.backup.description import (
+    carried_settings,
+    definition_of,
+    describe,
+    moved_subject,
+    subjects_of,
+    with_settings,
+)
+from liftbridge.backup.kinds import KINDS, StateStores
+from liftbridge.backup.state import import_state, read_page
 from liftbridge.broker.api.partition_offsets import Describe
+from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing
+from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
+from liftbridge.broker.internal_streams.cursors import SWITCH_ON
 from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
@@ -43,18 +55,19 @@ from liftbridge.broker.parts import Parts
 from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.log import LogError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
+from liftbridge.metadata.features import FOLLOWING_LEVEL
 from liftbridge.metadata.mirrors import refuse_mirror
 from liftbridge.metadata.model import (
     Stream,
-    Times,
-    request_of_settings,
+    is_unfinished,
     settings_of_request,
     subjects_of_request,
 )
 from liftbridge.metadata.operations import SetStreamReadonly
 from liftbridge.metadata.pausing import no_such_partition
 from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
-from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 
 # How long the creation of a stream waits for the leaders.
@@ -66,52 +79,101 @@ _logger = logging.getLogger(__name__)
 
 
 class Restoring:
-    """Answers `ExportStream`, `BeginRestore` and `RestoreMessages`."""
+    """Answers `ExportStream` and the calls of a restore."""
 
-    def __init__(self, parts: Parts, listing: CursorListing, describe: Describe) -> None:
+    def __init__(self, parts: Parts, stores: StateStores, describe: Describe) -> None:
         """`describe` returns the offsets of partitions, whichever server leads them."""
+        self._config = parts.config
         self._controller = parts[Metadata].controller
         self._streams = parts[Partitions].streams
         self._readiness = parts[Partitions].readiness
         self._pausing = parts[Partitions].pausing
-        self._listing = listing
+        self._stores = stores
         self._describe = describe
         self._turn = trio.Lock()
 
     # -- exporting ---------------------------------------------------------------------------------------
 
     async def export(self, request: cluster_pb2.ExportStreamRequest) -> cluster_pb2.ExportStreamResponse:
-        """Return how a stream was created, and a page of its cursors. Raises MetadataError."""
+        """Return the description of a stream, and a page of its state. Raises MetadataError,
+        RpcFailedError."""
         if request.stream in RESERVED_NAMES:
             text = "belongs to the servers; backups of other streams have their cursors"
             raise invalid(f"stream {request.stream!r} {text}")
         await self._controller.refresh()
         stream = self._controller.state.stream(request.stream)
+        description = describe(stream, in_effect(stream, partition_settings(self._config, stream)))
         response = cluster_pb2.ExportStreamResponse(
-            definition=_definition(stream).SerializeToString(deterministic=True),
-            # The backup of a mirror is that of an ordinary stream.
-            readonly=[each.id for each in stream.partitions if each.readonly and stream.mirror is None],
+            definition=description.definition, readonly=description.readonly
         )
-        cursors = self._controller.state.streams.get(CURSORS_STREAM)
-        partitions = range(0 if cursors is None else len(cursors.partitions))
-        # The page of a client begins with the number of the partition of `__cursors`.
-        number, after = int.from_bytes(request.after[:4], "big"), request.after[4:]
-        if number not in partitions:
-            return response
-        query = internal_pb2.CursorQuery(partition=number, stream=stream.name, after=after, most=PAGE)
-        page = await self._listing.page(query)
+        if request.all_state:
+            page = await read_page(self._stores, stream, request.after)
+            response.description = description.SerializeToString()
+            response.state.extend(item.SerializeToString() for item in page.items)
+        else:
+            page = await KINDS["cursor"].read(self._stores, stream, request.after)
+            for item in page.items:
+                response.cursors.add(cursor_id=item.name, partition=item.partition, offset=item.cursor)
         if page.problem and not request.partial:
             text = f"the cursors of stream {stream.name!r} cannot be read completely: {page.problem}"
             raise MetadataError(MetadataCode.INTERNAL, text)
-        response.problem = page.problem
-        for cursor in page.cursors:
-            response.cursors.add(cursor_id=cursor.cursor_id, partition=cursor.partition, offset=cursor.offset)
-        if page.last or number + 1 in partitions:
-            following = number if page.last else number + 1
-            response.last = following.to_bytes(4, "big") + page.last
+        response.problem, response.last = page.problem, page.after
         return response
 
     # -- restoring ---------------------------------------------------------------------------------------
+
+    async def plan(self, request: cluster_pb2.PlanRestoreRequest) -> cluster_pb2.PlanRestoreResponse:
+        """Run the checks of a restore, and return the definition for this cluster. Raises MetadataError."""
+        try:
+            description = backup_pb2.Stream.FromString(request.description)
+            definition, subjects = definition_of(description), subjects_of(description)
+            settings = carried_settings(
+                description,
+                requested_settings(request.settings),
+                lambda own: complete_settings(
+                    self._config, own, self._controller.guarantees_of(own), subjects
+                ),
+            )
+        except DecodeError as error:
+            raise invalid(f"the description of the stream cannot be decoded: {error}") from error
+        definition = with_settings(definition, settings)
+        definition.name = request.stream
+        if request.stream.endswith(DEAD_LETTER_SUFFIX):
+            definition.subject = (
+                moved_subject(description, request.stream, self._controller.namespace) or definition.subject
+            )
+        await self._controller.refresh()
+        self._check(definition)
+        has_consumers = request.has_cursors or request.has_queues
+        if has_consumers and CURSORS_STREAM not in self._controller.state.streams:
+            raise MetadataError(
+                MetadataCode.FAILED_PRECONDITION,
+                f"stream {request.stream!r} has positions of consumers, and cursors are off in this cluster; "
+                f"{SWITCH_ON}, or give --without-positions",
+            )
+        response = cluster_pb2.PlanRestoreResponse(
+            definition=definition.SerializeToString(),
+            replication_factor=self._replicas(definition),
+            max_request_bytes=self._config.limits.request_max_bytes,
+        )
+        if not self._controller.state.in_effect(FOLLOWING_LEVEL):
+            response.queues_refusal = "its upgrade is not finished; see `liftbridge cluster status`"
+        return response
+
+    def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
+        if lack := self._streams.lack_of_room(definition.partitions):
+            raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, lack)
+        self._controller.check_creation(
+            name=definition.name,
+            subjects=subjects_of_request(definition),
+            group=definition.group,
+            partitions=definition.partitions,
+            settings=settings_of_request(definition),
+            is_copy=True,
+        )
+
+    def _replicas(self, definition: api_pb2.CreateStreamRequest) -> int:
+        return min(definition.replicationFactor, max(1, len(self._controller.serving_brokers)))
 
     async def begin(self, definition: bytes, restore_id: bytes = b"") -> int:
         """Create a read-only stream without messages, instead of one whose restore has not ended. Returns its
@@ -124,11 +186,10 @@ class Restoring:
             request = api_pb2.CreateStreamRequest.FromString(definition)
         except DecodeError as error:
             raise invalid(f"the definition of the stream is no CreateStreamRequest: {error}") from error
-        if lack := self._streams.lack_of_room(request.partitions):
-            raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, lack)
+        self._check(request)
         ids = stream_ids(restore_id)
         await self._controller.refresh()
-        replicas = min(request.replicationFactor, max(1, len(self._controller.serving_brokers)))
+        replicas = self._replicas(request)
         existing = self._controller.state.streams.get(request.name)
         if existing is not None and restore_id and is_unfinished(existing):
             if existing.stream_id in ids:
@@ -146,6 +207,7 @@ class Restoring:
                 partitions=request.partitions,
                 settings=settings_of_request(request),
                 stream_id=stream_id,
+                is_copy=True,
             )
             if await self._is_closed_empty(stream, replaceable=bool(restore_id)):
                 return replicas
@@ -190,9 +252,8 @@ class Restoring:
         """
         messages = _messages_of(request.messages)
         partition = await self._leading(request.stream, request.partition)
-        if request.restore_id and not _is_of_restore(partition.stream, request):
-            text = f"another restore of stream {shown(request.stream)} has begun, and this one cannot go on"
-            raise rpc_error(StatusCode.ABORTED, text)
+        if request.restore_id:
+            _check_restore(partition.stream, request.restore_id, request.created)
         data = partition.data
         async with self._turn:
             leading = partition.leading
@@ -219,6 +280,24 @@ class Restoring:
         if leading.ended:
             raise _not_leading(partition)
         return data.log.next_offset
+
+    async def store_state(self, request: cluster_pb2.RestoreStateRequest) -> None:
+        """Store state in a stream whose restore has not ended. Raises RpcFailedError and MetadataError."""
+        await self._controller.refresh()
+        stream = self._controller.state.stream(request.stream)
+        _check_restore(stream, request.restore_id, request.created)
+        if not is_unfinished(stream):
+            raise rpc_error(StatusCode.ABORTED, f"the restore of stream {shown(stream.name)} has ended")
+        try:
+            items = list(map(backup_pb2.State.FromString, request.state))
+            for item in items:
+                if not item.HasField("cursor") and not 0 <= item.partition < len(stream.partitions):
+                    raise no_such_partition(stream, item.partition)
+            if any(item.HasField("queue") for item in items):
+                await self._controller.require_level(FOLLOWING_LEVEL, "restoring work queues")
+            await import_state(self._stores, stream, items)
+        except DecodeError as error:
+            raise invalid(f"the state cannot be decoded: {error}") from error
 
     async def _leading(self, name: str, number: int) -> Partition:
         """Return a partition that this server leads. It may have been paused, because it gets no messages."""
@@ -250,28 +329,12 @@ def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
     return [uuid.uuid5(uuid.UUID(bytes=restore_id), str(attempt)) for attempt in range(ATTEMPTS)]
 
 
-def _is_of_restore(stream: Stream, request: cluster_pb2.RestoreMessagesRequest) -> bool:
-    """Whether the restore of a request has created this stream. Older servers give it a random UUID."""
+def _check_restore(stream: Stream, restore_id: bytes, created: int) -> None:
+    """Check that a restore has created this stream. Older servers give it a random UUID."""
     is_random = stream.stream_id.version == 4
-    return stream.stream_id in stream_ids(request.restore_id) or (
-        is_random and stream.creation_ns == request.created
-    )
-
-
-def is_unfinished(stream: Stream) -> bool:
-    """Whether a restore has created this stream, and has not ended."""
-    since_creation = Times(stream.creation_ns, stream.creation_ns)
-    return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
-
-
-def _definition(stream: Stream) -> api_pb2.CreateStreamRequest:
-    """The request that would create a stream."""
-    request = request_of_settings(stream.settings)
-    request.name, request.subject, request.group = stream.name, stream.subject, stream.group
-    request.moreSubjects.extend(stream.more_subjects)
-    request.partitions = len(stream.partitions)
-    request.replicationFactor = max(len(partition.target) for partition in stream.partitions)
-    return request
+    if stream.stream_id not in stream_ids(restore_id) and not (is_random and stream.creation_ns == created):
+        text = f"another restore of stream {shown(stream.name)} has begun, and this one cannot go on"
+        raise rpc_error(StatusCode.ABORTED, text)
 
 
 def _messages_of(encoded: Iterable[bytes]) -> list[api_pb2.Message]:

@@ -38,6 +38,9 @@ async def add_partition(entry: cluster_pb2.StreamDescription, partition: Partiti
         lag = None if progress is None else progress.lag(data.high_watermark)
         entry.mirror_lag.append(UNKNOWN if lag is None else lag)
         entry.mirror_time.append(UNKNOWN if progress is None else progress.complete_ns)
+        followed = partition.stream.mirror.followed
+        state_ns = max(progress.state_ns if progress else 0, followed.state_ns if followed else 0)
+        entry.mirror_state_time.append(state_ns if partition.model.id == 0 else UNKNOWN)
     now = time.monotonic()
     for meter, messages, size in (
         (data.stored, entry.messages_in, entry.bytes_in),

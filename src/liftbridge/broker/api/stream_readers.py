@@ -18,12 +18,10 @@ from dataclasses import dataclass, field
 import trio
 
 from liftbridge.broker.api.group_admin import describe_members, describe_position, handled
-from liftbridge.broker.api.group_starts import BEGUN_CURSORS
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
 from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
 from liftbridge.broker.api.server_health import ServerHealth
 from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing, PartitionOf
-from liftbridge.broker.internal_streams.cursor_positions import GROUP_CURSORS
 from liftbridge.broker.internal_streams.cursors import NONE_SET
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.queues.admin import QueueAdmin
@@ -32,6 +30,7 @@ from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.pausing import chosen_partitions
 from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.metadata.words import BEGUN_CURSORS, GROUP_CURSORS
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.rpc import RpcFailedError
 

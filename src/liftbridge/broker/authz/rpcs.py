@@ -161,6 +161,15 @@ CLUSTER_RPCS["DeleteMessages"] = Rpc((Check("DeleteMessages", field="stream"),))
 CLUSTER_RPCS["ExplainMessage"] = Rpc(
     (Check("ExplainMessage", field="stream"), Check("Subscribe", field="stream", only_with="resume"))
 )
+# These two need no rights of their own, so a policy that allowed a restore without them still does.
+CLUSTER_RPCS["PlanRestore"] = Rpc(
+    (
+        Check("BeginRestore", resource="*"),
+        Check("SetStreamReadonly", field="stream"),
+        Check("SetCursor", field="stream", only_with="has_cursors"),
+    )
+)
+CLUSTER_RPCS["RestoreState"] = Rpc((Check("RestoreMessages", resource="*"),))
 # New subjects need the rights to create the stream with them, also under a policy without RecordSubject.
 CLUSTER_RPCS["EditStream"] = Rpc(
     (

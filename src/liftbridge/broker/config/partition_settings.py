@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import uuid
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from liftbridge.broker.config.keys import Config, StreamsConfig
 from liftbridge.log import LogOptions
 from liftbridge.log.options import MAX_SEGMENT_BYTES
-from liftbridge.metadata.model import Stream, StreamSettings
+from liftbridge.metadata.model import Guarantees, Stream, StreamSettings
 from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, records_requests
 from liftbridge.quantities import INT64_MAX, MILLISECOND, SECOND
 
@@ -109,6 +110,24 @@ def in_effect(stream: Stream, settings: PartitionSettings) -> StreamSettings:
         compression=log.compression,
         sync_policy=settings.sync_policy,
     )
+
+
+def complete_settings(
+    config: Config, own: StreamSettings, guarantees: Guarantees, subjects: Sequence[str]
+) -> StreamSettings:
+    """Return all settings that a new stream with these own ones would have."""
+    stream = Stream(
+        "",
+        subjects[0],
+        "",
+        uuid.UUID(int=0),
+        0,
+        own,
+        (),
+        guarantees=guarantees,
+        more_subjects=tuple(subjects[1:]),
+    )
+    return in_effect(stream, partition_settings(config, stream))
 
 
 def _auto_pause_time(config: Config, stream: Stream) -> int:

@@ -25,6 +25,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -88,6 +89,11 @@ class CursorIndex:
     def is_of(self, partition: Partition) -> bool:
         """Whether the index is usable, and the partition leads with the same log."""
         return partition.state is State.LEADING and self.log is partition.data.log and not self._broken
+
+    def keep_active(self) -> None:
+        """Postpone the automatic pause. A mirror polls the cursors, and would resume them after each
+        pause."""
+        self._partition.data.active_at = time.monotonic()
 
     def stored(self, log_offset: int, key: bytes, position: Position) -> None:
         """Add the committed position that `SetCursor` has stored at `log_offset`.

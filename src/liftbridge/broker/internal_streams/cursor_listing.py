@@ -17,12 +17,13 @@ from dataclasses import dataclass, field
 import trio
 
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex
-from liftbridge.broker.internal_streams.cursor_positions import GROUP_CURSORS, is_current, parse_key
+from liftbridge.broker.internal_streams.cursor_positions import is_current, parse_key
 from liftbridge.broker.internal_streams.cursors import NONE_SET, SWITCH_ON, Cursors
 from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
 from liftbridge.metadata.operation_format import decode_message
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.metadata.words import GROUP_CURSORS
 from liftbridge.proto import internal_pb2
 from liftbridge.rpc import RpcFailedError
 
@@ -155,6 +156,8 @@ class CursorListing:
         page = internal_pb2.CursorPage()
 
         async def fill(index: CursorIndex) -> None:
+            if query.stream:
+                index.keep_active()
             found, page.last = await index.page(query.prefix, wanted, query.after, query.most or PAGE)
             page.problem = index.damage
             for key, position in found.items():

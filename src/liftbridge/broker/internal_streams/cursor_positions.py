@@ -20,13 +20,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from liftbridge.metadata.state import ClusterState
+from liftbridge.metadata.words import GROUP_CURSORS
 from liftbridge.proto import internal_pb2
-
-# The Python and Go clients store the positions of consumer groups under ids with this prefix.
-GROUP_CURSORS = "__group:"
-# The position of a group that begins with the oldest message, whatever its members ask for. -1 would mean
-# that it has none.
-FROM_OLDEST = -2
 
 
 class CursorKey(NamedTuple):
@@ -55,11 +50,13 @@ class Position(NamedTuple):
         stream_id: the UUID of the stream. Empty if it did not exist.
         after_deletion: in that case the index of the operation that deleted the last stream with the name, or
             0.
+        copied: whether a mirror has copied the position from its source, and may replace it.
     """
 
     offset: int
     stream_id: bytes = b""
     after_deletion: int = 0
+    copied: bool = False
 
 
 @lru_cache(maxsize=1024)
@@ -104,10 +101,11 @@ def encode(stream: str, partition: int, cursor_id: str, position: Position) -> b
         offset=position.offset,
         stream_id=position.stream_id,
         after_deletion=position.after_deletion,
+        copied=position.copied,
     ).SerializeToString()
 
 
 def decode(value: bytes) -> Position:
     """Decode a position of this version or the released one. Raises DecodeError."""
     cursor = internal_pb2.Cursor.FromString(value)
-    return Position(cursor.offset, _shared(cursor.stream_id), cursor.after_deletion)
+    return Position(cursor.offset, _shared(cursor.stream_id), cursor.after_deletion, cursor.copied)

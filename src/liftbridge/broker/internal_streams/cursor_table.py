@@ -25,7 +25,8 @@ _SETTINGS = (
     "PRAGMA synchronous = OFF",
     "PRAGMA locking_mode = EXCLUSIVE",
     f"PRAGMA cache_size = -{CACHE_BYTES >> 10}",
-    "CREATE TABLE cursors (key BLOB PRIMARY KEY, offset INT, stream BLOB, deletion INT) WITHOUT ROWID",
+    "CREATE TABLE cursors (key BLOB PRIMARY KEY, offset INT, stream BLOB, deletion INT, copied INT) "
+    "WITHOUT ROWID",
     "BEGIN EXCLUSIVE",  # never committed, because nothing has to be on disk
 )
 
@@ -65,14 +66,14 @@ class CursorTable:
         there = [(key, *position) for key, position in sorted(cursors.items()) if position is not None]
         try:
             self._database.executemany("DELETE FROM cursors WHERE key = ?", gone)
-            self._database.executemany("INSERT OR REPLACE INTO cursors VALUES (?, ?, ?, ?)", there)
+            self._database.executemany("INSERT OR REPLACE INTO cursors VALUES (?, ?, ?, ?, ?)", there)
         except self._errors as error:
             raise self._failed(error) from error
 
     def get(self, key: bytes) -> Position | None:
         """Return a cursor, or None. Raises TableError."""
         self.lookups += 1
-        query = "SELECT offset, stream, deletion FROM cursors WHERE key = ?"
+        query = "SELECT offset, stream, deletion, copied FROM cursors WHERE key = ?"
         try:
             row = self._database.execute(query, (key,)).fetchone()
         except self._errors as error:
@@ -86,8 +87,8 @@ class CursorTable:
         `after`.
         Raises TableError."""
         query = (
-            "SELECT key, offset, stream, deletion FROM cursors WHERE key >= ? AND key > ? AND key < ? "
-            "ORDER BY key"
+            "SELECT key, offset, stream, deletion, copied FROM cursors WHERE key >= ? AND key > ? AND key < "
+            "? ORDER BY key"
         )
         found: dict[bytes, Position] = {}
         try:

@@ -38,8 +38,8 @@ import trio
 from liftbridge.broker.internal_streams.creation import InternalPartitions, NotPartitionLeaderError
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex, CursorsDamagedError
 from liftbridge.broker.internal_streams.cursor_positions import (
-    GROUP_CURSORS,
     CursorKey,
+    Position,
     encode,
     is_current,
     is_obsolete,
@@ -55,6 +55,7 @@ from liftbridge.metadata.groups import Group
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM, shown
+from liftbridge.metadata.words import GROUP_CURSORS
 from liftbridge.rpc import Metadata, RpcFailedError, StatusCode, rpc_error
 
 # The timeout of a call without a deadline.
@@ -144,11 +145,13 @@ class Cursors:
             if not is_obsolete(self._state, stream, cursor_id):
                 await self._store_led(cursors, number, CursorKey(cursor_id, stream, partition), offset)
 
-    async def _store_led(self, cursors: Stream, number: int, cursor: CursorKey, offset: int) -> None:
+    async def _store_led(
+        self, cursors: Stream, number: int, cursor: CursorKey, offset: int, *, copied: bool = False
+    ) -> None:
         """Store a position in a partition that this server leads. The caller has the turn of the cursor."""
         cursor_id, stream, partition = cursor
         key = cursor_key(stream, partition, cursor_id)
-        position = new_position(self._state, stream, offset)
+        position = new_position(self._state, stream, offset)._replace(copied=copied)
         value = encode(stream, partition, cursor_id, position)
         stored_at = await self._store(cursors, number, key, value, self._leading)
         # This only saves a read: an index reads missing messages from the log before it answers.
@@ -161,11 +164,11 @@ class Cursors:
         key = cursor_key(stream, partition, cursor_id)
         async with _bounded(deadline, "read"):
             _, number = self._find(key)
-            return await self._fetch(number, key, stream)
+            return (await self._fetch(number, key, stream)).offset
 
-    async def _fetch(self, number: int, key: bytes, stream: str) -> int:
+    async def _fetch(self, number: int, key: bytes, stream: str) -> Position:
         found = await self.read(number, lambda index: index.fetch(key))
-        return found.offset if found is not None and is_current(self._state, stream, found) else NONE_SET
+        return found if found is not None and is_current(self._state, stream, found) else Position(NONE_SET)
 
     async def put(self, stream: str, partition: int, cursor_id: str, offset: int) -> None:
         """Store a position, whichever server leads the cursors. As `set`, but without the order that `set`
@@ -181,18 +184,26 @@ class Cursors:
         all others are stored."""
         await finish_all(partial(self.put, *where, cursor_id, at) for where, at in positions.items())
 
-    async def store_missing(self, cursor_id: str, positions: Mapping[tuple[str, int], int]) -> None:
+    async def store_missing(
+        self, cursor_id: str, positions: Mapping[tuple[str, int], int], *, copied: bool = False
+    ) -> None:
         """Store the positions of one cursor in partitions where it has none. This server has to lead the
-        cursors. Errors are those of `put_all`."""
-        store = self._store_if_missing
-        await finish_all(partial(store, *where, cursor_id, at) for where, at in positions.items())
+        cursors. Errors are those of `put_all`.
 
-    async def _store_if_missing(self, stream: str, partition: int, cursor_id: str, offset: int) -> None:
-        key = cursor_key(stream, partition, cursor_id)
+        `copied` is for the positions that a mirror copies. They also replace earlier copies.
+        """
+        await finish_all(
+            partial(self._store_if_missing, CursorKey(cursor_id, *where), offset, copied)
+            for where, offset in positions.items()
+        )
+
+    async def _store_if_missing(self, cursor: CursorKey, offset: int, copied: bool) -> None:
+        key = cursor_key(cursor.stream, cursor.partition, cursor.cursor_id)
         async with _bounded(False, "stored"), self._turn(key):
             cursors, number = self._find(key)
-            if await self._fetch(number, key, stream) == NONE_SET:
-                await self._store_led(cursors, number, CursorKey(cursor_id, stream, partition), offset)
+            stored = await self._fetch(number, key, cursor.stream)
+            if stored.offset != offset and (stored.offset == NONE_SET or (copied and stored.copied)):
+                await self._store_led(cursors, number, cursor, offset, copied=copied)
 
     async def _check_stream(self, name: str, metadata: Metadata) -> None:
         """Find the stream that has the name now, and refuse a position in an earlier one."""

@@ -39,8 +39,10 @@ class MissingCursors:
         self._cursors = cursors
         self._ask = ask
 
-    async def store(self, cursor_id: str, positions: Mapping[PartitionOf, int]) -> None:
-        """Store the positions of one cursor in partitions where it has none. Raises the first RpcFailedError
+    async def store(
+        self, cursor_id: str, positions: Mapping[PartitionOf, int], *, copied: bool = False
+    ) -> None:
+        """Store the positions of one cursor as `Cursors.store_missing` does. Raises the first RpcFailedError
         after all others are stored."""
         cursors = self._state.stream(CURSORS_STREAM)
         by_leader: defaultdict[str, dict[PartitionOf, int]] = defaultdict(dict)
@@ -48,15 +50,19 @@ class MissingCursors:
             number = partition_of_cursor(*where, cursor_id, len(cursors.partitions))
             by_leader[cursors.partitions[number].leader][where] = offset
         await finish_all(
-            partial(self._cursors.store_missing, cursor_id, missing)
+            partial(self._cursors.store_missing, cursor_id, missing, copied=copied)
             if leader == self._broker
-            else partial(self._ask_leader, leader, cursor_id, missing)
+            else partial(self._ask_leader, leader, cursor_id, missing, copied)
             for leader, missing in by_leader.items()
         )
 
-    async def _ask_leader(self, leader: str, cursor_id: str, positions: Mapping[PartitionOf, int]) -> None:
+    async def _ask_leader(
+        self, leader: str, cursor_id: str, positions: Mapping[PartitionOf, int], copied: bool
+    ) -> None:
         cursors = [
-            internal_pb2.Cursor(stream=stream, partition=partition, cursor_id=cursor_id, offset=offset)
+            internal_pb2.Cursor(
+                stream=stream, partition=partition, cursor_id=cursor_id, offset=offset, copied=copied
+            )
             for (stream, partition), offset in positions.items()
         ]
         for first in range(0, len(cursors), CURSORS_PER_REQUEST):
@@ -66,7 +72,12 @@ class MissingCursors:
                     answer = await self._ask(leader, STORE_MISSING, page.SerializeToString())
                 except LostError as error:
                     raise rpc_error(StatusCode.UNAVAILABLE, f"{leader} is gone: {error}") from error
-                except NoAnswerError:
+                except NoAnswerError as error:
+                    if copied:  # every server of a mirror supports the request
+                        raise rpc_error(
+                            StatusCode.UNAVAILABLE,
+                            f"{leader or 'nobody'} leads the cursors, and does not answer",
+                        ) from error
                     await self._cursors.put_all(cursor_id, positions)
                     return
                 if problem := internal_pb2.CursorPage.FromString(answer).problem:
@@ -78,12 +89,12 @@ class MissingCursors:
     async def answer(self, payload: bytes) -> bytes:
         """Store what another server asks for. Raises OperationError for an invalid request."""
         page = decode_message(internal_pb2.CursorPage, payload, "a request to store cursors")
-        by_cursor: defaultdict[str, dict[PartitionOf, int]] = defaultdict(dict)
+        by_cursor: defaultdict[tuple[str, bool], dict[PartitionOf, int]] = defaultdict(dict)
         for each in page.cursors:
-            by_cursor[each.cursor_id][each.stream, each.partition] = each.offset
+            by_cursor[each.cursor_id, each.copied][each.stream, each.partition] = each.offset
         try:
-            for cursor_id, positions in by_cursor.items():
-                await self._cursors.store_missing(cursor_id, positions)
+            for (cursor_id, copied), positions in by_cursor.items():
+                await self._cursors.store_missing(cursor_id, positions, copied=copied)
         except RpcFailedError as error:
             return internal_pb2.CursorPage(problem=error.status.status_message).SerializeToString()
         return b""

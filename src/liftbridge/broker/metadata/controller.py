@@ -488,6 +488,7 @@ class Controller:
         stream_id: uuid.UUID | None = None,
         more_subjects: Sequence[str] = (),
         mirror: Mirror | None = None,
+        is_copy: bool = False,
     ) -> Stream:
         """Create a stream for a client.
 
@@ -496,20 +497,14 @@ class Controller:
         INVALID_ARGUMENT, FAILED_PRECONDITION, ALREADY_EXISTS, INTERNAL. With `mirror`, the stream is one.
         """
         settings = settings or StreamSettings()
-        partitions = check_create_stream(
+        partitions = self.check_creation(
             name=name,
-            subject=subject,
+            subjects=[subject, *more_subjects],
             group=group,
             partitions=partitions,
             settings=settings,
-            namespace=self.namespace,
-            more_subjects=more_subjects,
+            is_copy=is_copy,
         )
-        if settings.encryption and self._encryption_refusal:
-            raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
-                f"this server has no master key to encrypt the stream with: {self._encryption_refusal}",
-            )
 
         def creation(state: ClusterState) -> CreateStream:
             operation = self.creation(
@@ -532,6 +527,34 @@ class Controller:
             return whole if state.permits(whole) else operation
 
         return _stream(await self.change(creation))
+
+    def check_creation(
+        self,
+        *,
+        name: str,
+        subjects: Sequence[str],
+        group: str,
+        partitions: int,
+        settings: StreamSettings,
+        is_copy: bool,
+    ) -> int:
+        """Run the checks of `create_stream` that need no cluster state. Returns the number of partitions."""
+        partitions = check_create_stream(
+            name=name,
+            subject=subjects[0],
+            group=group,
+            partitions=partitions,
+            settings=settings,
+            namespace=self.namespace,
+            more_subjects=subjects[1:],
+            is_copy=is_copy,
+        )
+        if settings.encryption and self._encryption_refusal:
+            text = f"this server has no master key to encrypt the stream with: {self._encryption_refusal}"
+            if is_copy:
+                text += f". To store {name!r} as plain text instead, give --no-encryption"
+            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+        return partitions
 
     def creation(
         self,

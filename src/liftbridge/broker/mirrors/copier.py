@@ -186,6 +186,7 @@ class Copier:
             startPosition=api_pb2.OFFSET,
             startOffset=start,
             resume=True,
+            keepPaused=True,
         )
         if stop is not None:
             request.stopPosition, request.stopOffset = api_pb2.STOP_OFFSET, stop

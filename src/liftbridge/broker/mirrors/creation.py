@@ -1,97 +1,252 @@
-"""Creates mirrors, and gives them the partitions that their sources get later.
+"""Creates mirrors, and gives them the partitions and the dead-letter stream that their sources get later.
 
-A mirror begins with the settings that its stream has for itself in the source. They are its own from then on.
+Invariants:
+- A mirror is readonly and without a NATS subscription from its first operation on.
+- The mirror of an encrypted stream is encrypted, unless its creator has asked for plain text.
 
-Invariant: a mirror is readonly and without a NATS subscription from its first operation on.
-
-Tests: tests/server/test_server_mirrors.py.
+Tests: tests/server/test_server_mirrors.py, tests/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
+from liftbridge.backup.description import (
+    carried_settings,
+    definition_of,
+    has_server_subject,
+    inherited,
+    moved_subject,
+    subjects_of,
+)
+from liftbridge.backup.state import ExportedStream, export_stream
+from liftbridge.broker.config import Config
 from liftbridge.broker.config.mirror_sources import MirrorSource
+from liftbridge.broker.config.partition_settings import complete_settings
+from liftbridge.broker.internal_streams.cursors import SWITCH_ON
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.mirrors.faults import MirrorError, source_error
-from liftbridge.broker.mirrors.sources import OPTIONS, Sources
+from liftbridge.broker.mirrors.sources import OPTIONS, Sources, SourceStream
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.streams import Streams
-from liftbridge.client.cluster_backups import BackupCalls
+from liftbridge.client.client import Client
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.model import Mirror, Stream, StreamSettings, settings_of_request, subjects_of_request
+from liftbridge.metadata.features import FOLLOWING_LEVEL
+from liftbridge.metadata.mirrors import mirror_of
+from liftbridge.metadata.model import OWN_SUBJECTS, Followed, Mirror, Stream, StreamSettings
 from liftbridge.metadata.operations import AddPartitions
 from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.stream_changes import edited
-from liftbridge.metadata.validation import RESERVED_NAMES, check_add_partitions, is_stream_name, shown
-from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.metadata.validation import (
+    CURSORS_STREAM,
+    RESERVED_NAMES,
+    check_add_partitions,
+    is_stream_name,
+    shown,
+)
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.proto import backup_pb2, cluster_pb2
+
+OLDER_SOURCE = (
+    "the source runs a version before 0.4, which exports no work queues and no erasures: after a promotion, "
+    "workers get finished jobs again, and erased messages have to be erased here too"
+)
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
-class Creation:
-    """See the module. All methods raise MetadataError."""
+@dataclass(frozen=True)
+class _Definition:
+    """A mirror to create."""
 
-    def __init__(self, controller: Controller, streams: Streams, sources: Sources) -> None:
-        self._controller, self._streams, self._sources = controller, streams, sources
+    name: str
+    subjects: tuple[str, ...]
+    group: str
+    replicas: int
+    partitions: int
+    settings: StreamSettings
+    mirror: Mirror
+
+
+class Creation:
+    """Creates and grows mirrors. All methods raise MetadataError."""
+
+    def __init__(self, config: Config, controller: Controller, streams: Streams, sources: Sources) -> None:
+        self._config, self._controller, self._sources = config, controller, sources
+        self.streams = streams
 
     async def create(
-        self, request: cluster_pb2.CreateMirrorRequest, settings: StreamSettings
+        self, request: cluster_pb2.CreateMirrorRequest, overrides: StreamSettings
     ) -> cluster_pb2.CreateMirrorResponse:
-        """Create a mirror. `settings` replace those of the source, which has to answer."""
+        """Create a mirror, or only check that. Its source has to answer."""
         original = request.source_stream or request.stream
         if not is_stream_name(original) or original in RESERVED_NAMES:
             raise invalid(f"{shown(original)} is not the name of a stream that can be mirrored")
         await self._sources.refresh()
         try:
             source = self._sources.find(request.source)
-            definition, creation_ns = await self._ask(source, original)
+            exported = await self._export(source, original)
         except MirrorError as error:
             problem = error.problem
             if problem.cause is Cause.MIRROR_SOURCE_GONE:
                 raise MetadataError(MetadataCode.NOT_FOUND, problem.reason) from error
             text = str(problem) if problem.cause is Cause.MIRROR_REFUSED else problem.reason
             raise MetadataError(MetadataCode.FAILED_PRECONDITION, f"no mirror was created: {text}") from error
-        self._check_room(definition.partitions)
         await self._controller.refresh()
-        servers = self._controller.planned_brokers  # one that is down now must not cost a replica for ever
-        # Under another name, it would get the messages of its original after a promotion.
-        own = request.subject or ("" if request.stream == original else request.stream)
-        subjects = (own,) if own else subjects_of_request(definition)
-        stream = await self._controller.create_stream(
-            name=request.stream,
-            subject=subjects[0],
-            more_subjects=subjects[1:],
-            group=definition.group,
-            replication_factor=request.replication_factor or min(definition.replicationFactor, servers),
-            partitions=definition.partitions,
-            settings=edited(settings_of_request(definition), settings, ()),
-            mirror=Mirror(source.name, original, creation_ns),
+        description = exported.description
+        wanted = self._define(
+            request.stream, source.name, description, overrides, request.subject, request.replication_factor
         )
-        _logger.info("stream %s is a mirror of stream %s of source %s", stream.name, original, source.name)
-        return cluster_pb2.CreateMirrorResponse(
-            source=source.name,
-            partitions=len(stream.partitions),
-            replication_factor=len(stream.partitions[0].replicas),
-            subject=stream.subject,
+        response = cluster_pb2.CreateMirrorResponse(
+            source=source.name, warnings=self._warnings(exported), dry_run=request.dry_run
         )
+        stream = self._controller.state.streams.get(wanted.name)
+        # The mirror of a dead-letter stream may have appeared by itself, a moment after that of its parent.
+        if not (_copies(stream, wanted.mirror) and has_server_subject(wanted.name, wanted.subjects[0])):
+            self._check(wanted)
+            if request.dry_run:
+                return response
+            stream = await self._create(wanted)
+        assert stream is not None
+        response.partitions, response.subject = len(stream.partitions), stream.subject
+        response.replication_factor = len(stream.partitions[0].replicas)
+        return response
 
-    async def _ask(self, source: MirrorSource, name: str) -> tuple[api_pb2.CreateStreamRequest, int]:
-        """Return how and when a stream was created. Raises MirrorError."""
+    async def _export(self, source: MirrorSource, name: str) -> ExportedStream:
+        """Return all of a stream but its messages. Raises MirrorError."""
         async with self._sources.router(source) as router:
             try:
-                exported = await BackupCalls(router, OPTIONS).export_stream(name, partial=True)
                 router.forget(name)
-                info = await router.stream(name)
-                return api_pb2.CreateStreamRequest.FromString(exported.definition), info.creation_timestamp
+                return await export_stream(Client(router, OPTIONS), name)
             except LiftbridgeError as error:
                 raise source_error(source.name, name, error) from error
             except DecodeError as error:
                 reason = f"source {source.name} does not answer like a Liftbridge server"
                 raise MirrorError(Cause.MIRROR_UNREACHABLE, reason) from error
+
+    def carried(self, description: backup_pb2.Stream, overrides: StreamSettings) -> StreamSettings:
+        """Return the own settings of a mirror in this cluster."""
+        return carried_settings(
+            description,
+            overrides,
+            lambda own: complete_settings(
+                self._config, own, self._controller.guarantees_of(own), subjects_of(description)
+            ),
+        )
+
+    def _define(
+        self,
+        name: str,
+        source: str,
+        description: backup_pb2.Stream,
+        overrides: StreamSettings,
+        subject: str = "",
+        replicas: int = 0,
+    ) -> _Definition:
+        definition, subjects = definition_of(description), subjects_of(description)
+        # Under another name, it would get the messages of its original after a promotion.
+        own_subject = subject or ("" if name == description.name else name)
+        if not subject and name.endswith(DEAD_LETTER_SUFFIX):
+            own_subject = moved_subject(description, name, self._controller.namespace) or own_subject
+        followed = None
+        if self._controller.state.in_effect(FOLLOWING_LEVEL):
+            own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
+            followed = Followed(subjects, frozenset(own), all_state=description.has_all_state)
+        servers = self._controller.planned_brokers  # one that is down now must not cost a replica for ever
+        return _Definition(
+            name,
+            (own_subject,) if own_subject else subjects,
+            definition.group,
+            replicas or min(definition.replicationFactor, servers),
+            definition.partitions,
+            self.carried(description, overrides),
+            Mirror(source, description.name, description.created, followed=followed),
+        )
+
+    def _warnings(self, exported: ExportedStream) -> Iterator[str]:
+        """Yield what a mirror in this cluster would not copy."""
+        if not self._controller.state.in_effect(FOLLOWING_LEVEL):
+            yield (
+                "until the upgrade of this cluster is finished, the mirror copies only messages, and no "
+                "positions, queues, erasures or later settings; see `liftbridge cluster status`"
+            )
+        elif CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
+            yield f"this cluster has no cursors, so the mirror copies no positions and no queues; {SWITCH_ON}"
+        if not exported.description.has_all_state:
+            yield OLDER_SOURCE
+        if not exported.description.in_effect:
+            yield (
+                "the source does not report the settings that the stream takes from its servers, so the "
+                "mirror has the defaults of this cluster, also for encryption and retention. Give "
+                "--encryption if the stream is encrypted, or allow the login DescribeStreams"
+            )
+
+    def _check(self, wanted: _Definition) -> None:
+        self._check_room(wanted.partitions)
+        self._controller.check_creation(
+            name=wanted.name,
+            subjects=wanted.subjects,
+            group=wanted.group,
+            partitions=wanted.partitions,
+            settings=wanted.settings,
+            is_copy=True,
+        )
+
+    async def _create(self, wanted: _Definition) -> Stream:
+        stream = await self._controller.create_stream(
+            name=wanted.name,
+            subject=wanted.subjects[0],
+            more_subjects=wanted.subjects[1:],
+            group=wanted.group,
+            replication_factor=wanted.replicas,
+            partitions=wanted.partitions,
+            settings=wanted.settings,
+            mirror=wanted.mirror,
+            is_copy=True,
+        )
+        text = "stream %s is a mirror of stream %s of source %s"
+        _logger.info(text, stream.name, wanted.mirror.stream, wanted.mirror.source)
+        return stream
+
+    async def follow_dead_letters(
+        self, parent: Stream, source: SourceStream, exported: ExportedStream
+    ) -> Stream | None:
+        """Return the mirror of the source's dead-letter stream, which is created if necessary. None if the
+        source has none. Also raises MirrorError and LiftbridgeError."""
+        name, original = parent.name + DEAD_LETTER_SUFFIX, source.name + DEAD_LETTER_SUFFIX
+        found = (await source.client.metadata([original])).streams.get(original)
+        if found is None or not (exported.has("queue") or has_server_subject(original, found.subject)):
+            return None
+        copied = Mirror(source.source.name, original, found.creation_timestamp)
+        existing = self._controller.state.streams.get(name)
+        if _copies(existing, copied):
+            return existing
+        try:
+            if existing is not None:
+                earlier = existing.mirror and replace(copied, creation_ns=existing.mirror.creation_ns)
+                if earlier is None or not _copies(existing, earlier):
+                    reason = (
+                        f"the dead letters of the source cannot be copied, because there is a stream {name!r}"
+                    )
+                    raise MirrorError(Cause.MIRROR_REFUSED, reason, "copy it to another name, and delete it")
+                _logger.info("the source has replaced stream %s, so its mirror is replaced too", original)
+                await self._controller.delete_stream(name)
+            own = (mirror_of(parent).followed or Followed()).own
+            overrides = StreamSettings(
+                **{key: value for key, value in parent.settings.given().items() if key in own}
+            )
+            description = (await export_stream(source.client, original)).description
+            replicas = max(len(each.target) for each in parent.partitions)
+            wanted = self._define(name, copied.source, description, inherited(overrides), replicas=replicas)
+            self._check(wanted)
+            return await self._create(wanted)
+        except MetadataError as error:
+            reason = f"the mirror of the dead letters, {name}, cannot be created: {error.text}"
+            raise MirrorError(Cause.MIRROR_STATE_STALE, reason) from error
 
     async def grow(self, mirror: Stream, count: int) -> None:
         """Give a mirror `count` partitions, if it has fewer."""
@@ -113,5 +268,12 @@ class Creation:
             _logger.info("mirror %s has %d partitions, like its source", mirror.name, count)
 
     def _check_room(self, partitions: int) -> None:
-        if lack := self._streams.lack_of_room(partitions):
+        if lack := self.streams.lack_of_room(partitions):
             raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, lack)
+
+
+def _copies(stream: Stream | None, wanted: Mirror) -> bool:
+    """Whether a stream is a mirror of the same original."""
+    mirror = None if stream is None else stream.mirror
+    identity = wanted.source, wanted.stream, wanted.creation_ns
+    return mirror is not None and (mirror.source, mirror.stream, mirror.creation_ns) == identity

@@ -1,7 +1,8 @@
 """The part of the server that runs mirrors: a task for each partition of a mirror that it leads.
 
 The task lives as long as the metadata names this server as the leader. Within that time, the partition may
-fail, be paused and be opened again, and each of its leaderships gets a new copier.
+fail, be paused and be opened again, and each of its leaderships gets a new copier. That of partition 0 also
+gets a follower.
 
 Invariants:
 - A partition has at most one task here, and the next one starts when it has ended.
@@ -20,13 +21,16 @@ from collections.abc import Iterable
 
 import trio
 
+from liftbridge.backup.kinds import StateStores
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.config.mirror_sources import KEY
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.mirrors.copier import QUIET_SECONDS, Copier
 from liftbridge.broker.mirrors.creation import Creation
+from liftbridge.broker.mirrors.ends import Ends
 from liftbridge.broker.mirrors.faults import START_ANEW, MirrorError
-from liftbridge.broker.mirrors.promotion import ENDS, Promotion
+from liftbridge.broker.mirrors.follower import Follower, Services
+from liftbridge.broker.mirrors.promotion import Promotion
 from liftbridge.broker.mirrors.sources import Sources
 from liftbridge.broker.mirrors.target import Target, report
 from liftbridge.broker.partition_health import Cause
@@ -58,9 +62,17 @@ class Mirrors(Part):
         self._copiers: dict[PartitionKey, trio.CancelScope] = {}
         self._changed = trio.Event()
         self._missed = 0
-        self.creation = Creation(self._controller, self._streams, self._sources)
-        self.promotion = Promotion(parts, self._sources, self._copiers.__contains__)
-        parts[Metadata].cluster.answers[ENDS] = self.promotion.answer
+        self._followers: dict[PartitionKey, Follower] = {}
+        self.creation = Creation(parts.config, self._controller, self._streams, self._sources)
+        ends = Ends(parts, self._copiers.__contains__)
+        self.promotion = Promotion(parts, self._sources, ends, self._followers.get)
+        self._services = Services(
+            self._controller, self._sources, self.creation, ends, self._followers.__len__
+        )
+
+    def use_stores(self, stores: StateStores) -> None:
+        """Let mirrors copy consumer state from now on. The cursors start later than this part."""
+        self._services.stores = stores
 
     async def start(self) -> None:
         """Raises ServerStartError."""
@@ -141,10 +153,15 @@ class Mirrors(Part):
         return None if partition.leading.mirror is None else partition
 
     async def _copy(self, key: PartitionKey, partition: Partition) -> None:
-        copier = Copier(Target(partition, self._controller, self._note_missed), self._sources, self.creation)
+        target = Target(partition, self._controller, self._note_missed)
         try:
             with trio.CancelScope() as self._copiers[key]:
-                await copier.run()
+                async with trio.open_nursery() as nursery:
+                    if key[1] == 0:
+                        self._followers[key] = Follower(target, self._services)
+                        nursery.start_soon(self._followers[key].run)
+                    await Copier(target, self._sources, self.creation).run()
+                    nursery.cancel_scope.cancel()
         except Exception as error:
             # Whatever another cluster answers must not end this server.
             _logger.exception("mirror %s has failed", partition)
@@ -156,6 +173,7 @@ class Mirrors(Part):
             return
         finally:
             del self._copiers[key]
+            self._followers.pop(key, None)
         await trio.sleep(QUIET_SECONDS)
 
     def _note_missed(self, offsets: int) -> None:

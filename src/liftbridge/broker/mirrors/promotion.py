@@ -1,82 +1,104 @@
 """Turns a mirror into an ordinary stream, and reports where its partitions ended.
 
 1. Every partition needs a leader that answers. With `catch_up`, they copy what the source has at that moment.
+   If the source answers, the consumer state is copied once more.
 2. `StopMirror` ends the copying. From here on, the source is not needed.
 3. The leaders name their ends, when their copiers have ended and everything is committed.
-4. `PromoteMirror` records these offsets, unless a leader has changed. New leaderships subscribe to NATS.
+4. The mirror of the dead letters is promoted, so that the first worker finds it writable.
+5. `PromoteMirror` records these offsets, unless a leader has changed. New leaderships subscribe to NATS.
 
 A promotion that fails in step 1 changes nothing. One that fails later leaves a stopped mirror, which has a
 problem that says so. Any server continues it when it is asked again.
 
-Invariant: everything up to a reported offset is committed, and the first new message comes right behind it.
+Invariant: everything up to a reported offset is committed, and the first new message comes right after it.
 
-Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+Tests: tests/server/test_server_mirrors.py, tests/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TypeAlias
 
 import trio
 
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.mirrors.creation import OLDER_SOURCE
+from liftbridge.broker.mirrors.ends import End, Ends
 from liftbridge.broker.mirrors.faults import MirrorError
+from liftbridge.broker.mirrors.follower import Follower, LastingError
 from liftbridge.broker.mirrors.sources import Sources
+from liftbridge.broker.mirrors.target import EndedError
 from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
 from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.metadata.features import FOLLOWING_LEVEL
 from liftbridge.metadata.mirror_operations import PromoteMirror, StopMirror
 from liftbridge.metadata.mirrors import mirror_of
-from liftbridge.metadata.model import PartitionKey, Stream
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.metadata.model import Followed, PartitionKey, Stream
+from liftbridge.metadata.operation_format import decode_stream_id
+from liftbridge.metadata.validation import dead_letter_namespace
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import cluster_pb2, internal_pb2
 
-ENDS = "mirrors.ends"
-# How long each step waits for the leaders, how long for one answer, and the pause between two questions.
-LEADERS_SECONDS = 10.0
-ANSWER_SECONDS = 2.0
-AGAIN_SECONDS = 0.1
+COPY_STATE = "mirrors.copy-state"
+# How long each step waits for the leaders, and how often it asks them.
+LEADERS_TIMEOUT = 10.0
+POLL_INTERVAL = 0.1
+# Without `catch_up`: how long the last copy of the consumer state may take. The source may be gone.
+LAST_STATE_TIMEOUT = 5.0
 
-End: TypeAlias = internal_pb2.MirrorEnds.End
+_STILL_COPIES = "is still a mirror, and goes on copying"
+_HAS_STOPPED = "has stopped copying, but is not writable yet: promote it again"
+_NO_STATE = (
+    "no positions of consumers and groups were copied, and no queues: a group that begins with new messages "
+    "skips its backlog, so set it with `liftbridge group reset` first, and workers get finished jobs again"
+)
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
 class Promotion:
-    """See the module. `is_copied` says whether a copier of a partition still runs here."""
+    """Promotes mirrors. `follower_of` returns the follower of a partition 0 that this server leads."""
 
-    def __init__(self, parts: Parts, sources: Sources, is_copied: Callable[[PartitionKey], bool]) -> None:
+    def __init__(
+        self,
+        parts: Parts,
+        sources: Sources,
+        ends: Ends,
+        follower_of: Callable[[PartitionKey], Follower | None],
+    ) -> None:
         self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_any
         self._partitions = parts[Partitions]
-        self._sources, self._is_copied = sources, is_copied
+        self._sources, self._ends, self._follower_of = sources, ends, follower_of
+        parts[Metadata].cluster.answers[COPY_STATE] = self._answer_copy_state
 
-    async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> list[cluster_pb2.PromotedPartition]:
+    async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> cluster_pb2.PromoteMirrorResponse:
         """Promote a mirror, or report its promotion again. Raises MetadataError."""
         await self._controller.refresh()
         stream, ends = self._controller.state.stream(request.stream), dict[int, End]()
+        response = cluster_pb2.PromoteMirrorResponse()
         if not stream.promoted_at:
             if not mirror_of(stream).stopped:
-                await self._stop(stream, request.catch_up_ms / 1000)
-            ends = await self._finish(stream)
+                response.warnings.extend(await self._prepare(stream, request.catch_up_ms / 1000))
+            followed = (self._current(stream).mirror or mirror_of(stream)).followed
+            if followed is not None and not followed.all_state:
+                response.warnings.append(OLDER_SOURCE)
+            ends = await self._complete(stream)
             stream = self._current(stream)
-        with trio.move_on_after(LEADERS_SECONDS):
+        with trio.move_on_after(LEADERS_TIMEOUT):
             await self._partitions.readiness.wait(stream)
         known = {number: end.source_end for number, end in ends.items() if end.source_end >= 0}
-        return [
-            cluster_pb2.PromotedPartition(
-                partition=number,
-                last_offset=following - 1,
-                missing=max(0, known[number] - following) if number in known else -1,
-            )
-            for number, following in enumerate(stream.promoted_at)
-        ]
+        for number, following in enumerate(stream.promoted_at):
+            missing = max(0, known[number] - following) if number in known else -1
+            response.partitions.add(partition=number, last_offset=following - 1, missing=missing)
+        response.consumer_state_time = stream.promoted_state_ns
+        if not stream.promoted_state_ns:
+            response.warnings.append(_NO_STATE)
+        return response
 
     def _current(self, stream: Stream) -> Stream:
         found = self._controller.state.stream_by_id(stream.stream_id)
@@ -84,22 +106,82 @@ class Promotion:
             raise MetadataError(MetadataCode.NOT_FOUND, f"No such stream: {stream.name!r} was deleted")
         return found
 
-    async def _stop(self, stream: Stream, catch_up_seconds: float) -> None:
-        """Steps 1 and 2."""
+    async def _prepare(self, stream: Stream, catch_up_seconds: float) -> list[str]:
+        """Step 1. Returns warnings."""
+        deadline = trio.current_time() + catch_up_seconds
         goals = await self._source_ends(stream) if catch_up_seconds > 0 else {}
-        outcome = "is still a mirror, and goes on copying"
-        await self._wait_for_ends(stream, goals, catch_up_seconds if goals else LEADERS_SECONDS, outcome)
-        await self._propose(StopMirror(stream.name, stream.stream_id))
+        await self._wait_for_ends(
+            stream, goals, catch_up_seconds if goals else LEADERS_TIMEOUT, _STILL_COPIES
+        )
+        result = await self._copy_state(stream, deadline if goals else None)
+        if (dead := self._dead_letters(stream)) is not None and not mirror_of(dead).stopped:
+            seconds, goals = max(LEADERS_TIMEOUT, deadline - trio.current_time()), {}
+            if catch_up_seconds > 0 and not result.problem:
+                goals = await self._source_ends(dead)
+            await self._wait_for_ends(dead, goals, seconds, _STILL_COPIES)
+        return [result.problem] if result.lasting else []
 
-    async def _finish(self, stream: Stream) -> dict[int, End]:
-        """Steps 3 and 4. Returns the answers of the leaders, unless somebody else was faster."""
+    async def _copy_state(self, stream: Stream, deadline: float | None) -> internal_pb2.MirrorStateResult:
+        """Have the consumer state copied now. With a deadline, that has to succeed unless it never can."""
+        result = internal_pb2.MirrorStateResult(problem="the leader of partition 0 does not answer")
+        if not self._controller.state.in_effect(FOLLOWING_LEVEL):
+            return internal_pb2.MirrorStateResult()
+        with trio.move_on_at(max(deadline or 0, trio.current_time() + LAST_STATE_TIMEOUT)):
+            while self._current(stream).mirror is not None:
+                with suppress(NoAnswerError):
+                    leader = self._current(stream).partitions[0].leader
+                    answer = await self._ask(leader, COPY_STATE, stream.stream_id.bytes)
+                    result = internal_pb2.MirrorStateResult.FromString(answer)
+                if deadline is None or result.lasting or not result.problem:
+                    break
+                await trio.sleep(POLL_INTERVAL)
+            return result
+        if deadline is None:
+            return result
+        text = f"stream {stream.name!r} cannot catch up, and is still a mirror: {result.problem}"
+        raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+
+    async def _answer_copy_state(self, payload: bytes) -> bytes:
+        """Raises OperationError for an invalid request."""
+        result = internal_pb2.MirrorStateResult(problem="partition 0 does not copy its source")
+        # A new leader starts its follower a moment later.
+        key = decode_stream_id(payload), 0
+        with trio.move_on_after(LAST_STATE_TIMEOUT / 5):
+            while self._follower_of(key) is None:  # noqa: ASYNC110
+                await trio.sleep(POLL_INTERVAL)
+        if (follower := self._follower_of(key)) is not None:
+            with suppress(EndedError):
+                await follower.poll()
+                result.problem = str(follower.failure or "")
+                result.lasting = isinstance(follower.failure, LastingError)
+        return result.SerializeToString()
+
+    def _dead_letters(self, stream: Stream) -> Stream | None:
+        """Return the mirror that has the dead letters of a mirror."""
+        mirror = self._current(stream).mirror
+        dead = self._controller.state.streams.get(stream.name + DEAD_LETTER_SUFFIX)
+        if mirror is None or dead is None or dead.mirror is None:
+            return None
+        if (dead.mirror.source, dead.mirror.stream) != (mirror.source, mirror.stream + DEAD_LETTER_SUFFIX):
+            return None
+        is_linked = (mirror.followed or Followed()).dead_letters
+        return dead if is_linked or dead_letter_namespace(dead.name, dead.subject) else None
+
+    async def _complete(self, stream: Stream) -> dict[int, End]:
+        """Steps 2 to 5. Returns the answers of the leaders, unless somebody else was faster."""
+        if (mirror := self._current(stream).mirror) is not None and not mirror.stopped:
+            await self._propose(StopMirror(stream.name, stream.stream_id))
         ends: dict[int, End] = {}
         while not self._current(stream).promoted_at:
-            outcome = "has stopped copying, but is not writable yet: promote it again"
-            ends = await self._wait_for_ends(stream, {}, LEADERS_SECONDS, outcome)
+            ends = await self._wait_for_ends(stream, {}, LEADERS_TIMEOUT, _HAS_STOPPED)
+            if (dead := self._dead_letters(stream)) is not None:
+                await self._complete(dead)
+            if (mirror := self._current(stream).mirror) is None:
+                return {}
             offsets = tuple(ends[number].next_offset for number in sorted(ends))
             epochs = tuple(ends[number].leader_epoch for number in sorted(ends))
-            if await self._propose(PromoteMirror(stream.name, stream.stream_id, offsets, epochs)):
+            state_ns = max(ends[0].state_ns, (mirror.followed or Followed()).state_ns)
+            if await self._propose(PromoteMirror(stream.name, stream.stream_id, offsets, epochs, state_ns)):
                 _logger.info("mirror %s is promoted; its partitions continue at %s", stream.name, offsets)
         return ends
 
@@ -134,67 +216,23 @@ class Promotion:
             stream = self._current(stream)
             if stream.mirror is None:
                 return {}
-            ends = await self._ask_leaders(stream)
+            await self._resume(stream)
+            ends = await self._ends.of(stream)
             hindrance = _hindrance(stream, ends, goals)
             if not hindrance:
                 return ends
             if trio.current_time() >= until:
                 text = f"{hindrance}; `liftbridge stream info {stream.name}` tells more. The stream {outcome}"
                 raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
-            await trio.sleep(AGAIN_SECONDS)
+            await trio.sleep(POLL_INTERVAL)
 
-    async def _ask_leaders(self, stream: Stream) -> dict[int, End]:
-        """Return what the leaders answer now. Paused partitions are resumed."""
-        led: defaultdict[str, list[int]] = defaultdict(list)
+    async def _resume(self, stream: Stream) -> None:
         for model in stream.partitions:
             if model.paused:
                 try:
                     await self._partitions.pausing.resumed(stream.name, model.id)
                 except NoRoomError as error:
                     raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
-            if model.leader:
-                led[model.leader].append(model.id)
-        ends: dict[int, End] = {}
-
-        async def ask(leader: str) -> None:
-            question = internal_pb2.AwaitPartitions(
-                stream_id=stream.stream_id.bytes,
-                partitions=led[leader],
-                applied=self._controller.state.applied_index,
-            ).SerializeToString()
-            with trio.move_on_after(ANSWER_SECONDS), suppress(NoAnswerError):  # it is asked again
-                answer = await self._ask(leader, ENDS, question)
-                ends.update(
-                    (each.partition, each) for each in internal_pb2.MirrorEnds.FromString(answer).ends
-                )
-
-        async with trio.open_nursery() as nursery:
-            for leader in led:
-                nursery.start_soon(ask, leader)
-        return ends
-
-    async def answer(self, payload: bytes) -> bytes:
-        """Answer a server that asks where partitions of a mirror end. Those that cannot tell yet are left
-        out. Raises OperationError for an invalid request."""
-        question = decode_message(internal_pb2.AwaitPartitions, payload, "a question about a mirror")
-        await self._controller.consensus.wait_applied(question.applied)
-        stream_id, answer = decode_stream_id(question.stream_id), internal_pb2.MirrorEnds()
-        stream = self._controller.state.stream_by_id(stream_id)
-        stopped = stream is not None and stream.mirror is not None and stream.mirror.stopped
-        for number in question.partitions:
-            partition = self._partitions.streams.replica((stream_id, number))
-            if partition is None or partition.state is not State.LEADING or not partition.established:
-                continue
-            progress = None if partition.leading is None else partition.leading.mirror
-            if progress is not None and not (stopped and self._is_copied((stream_id, number))):
-                answer.ends.add(
-                    partition=number,
-                    leader_epoch=partition.model.leader_epoch,
-                    next_offset=partition.data.log.next_offset,
-                    committed=partition.data.high_watermark + 1,
-                    source_end=progress.source_end,
-                )
-        return answer.SerializeToString()
 
 
 def _hindrance(stream: Stream, ends: Mapping[int, End], goals: Mapping[int, int]) -> str:

@@ -24,10 +24,12 @@ from ssl import SSLContext
 
 import trio
 
+from liftbridge.backup.state import ExportedStream, export_stream
 from liftbridge.broker.config.mirror_sources import KEY, MirrorSource, read_sources
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.mirrors.faults import START_ANEW, MirrorError, source_error
 from liftbridge.broker.partition_health import Cause
+from liftbridge.client.client import Client
 from liftbridge.client.connection import Connection
 from liftbridge.client.credentials import Credentials
 from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError, StatusCode
@@ -203,6 +205,7 @@ class SourceStream:
 
     def __init__(self, source: MirrorSource, router: Router, name: str, creation_ns: int) -> None:
         self.source, self.router, self.name = source, router, name
+        self.client = Client(router, OPTIONS)
         self.users = 0
         self._creation_ns = creation_ns
         self._looks: dict[Connection, Look] = {}
@@ -235,12 +238,21 @@ class SourceStream:
                     raise NotFoundError(StatusCode.NOT_FOUND, self.name)
                 self._looks = {each: kept for each, kept in self._looks.items() if each.lost is None}
                 look = self._looks[connection] = Look(streams[0], asked, asked_ns)
-        if look.stream.creationTimestamp != self._creation_ns:
+        self._check_identity(look.stream.creationTimestamp)
+        return look
+
+    async def export(self) -> ExportedStream:
+        """Return all of the stream but its messages. Raises RpcError, and MirrorError as `look` does."""
+        exported = await export_stream(self.client, self.name)
+        self._check_identity(exported.description.created)
+        return exported
+
+    def _check_identity(self, creation_ns: int) -> None:
+        if creation_ns != self._creation_ns:
             reason = (
                 f"stream {self.name!r} of source {self.source.name} was deleted, and another one has its name"
             )
             raise MirrorError(Cause.MIRROR_SOURCE_GONE, reason, START_ANEW)
-        return look
 
     async def ends(self) -> dict[int, int]:
         """Return the offset behind the last message of each partition, committed or not. A publisher may have

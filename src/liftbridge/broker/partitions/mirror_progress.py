@@ -16,14 +16,16 @@ class MirrorProgress:
         complete_ns: the mirror has everything that the source had at this time. It begins as the time of the
             last message, which is 0 without any.
         copying: whether the source answers, and has the same history.
+        state_ns: in partition 0, the time of the consumer state that this leader has copied. 0 before.
     """
 
-    __slots__ = ("_goal", "complete_ns", "copying", "source_end")
+    __slots__ = ("_goal", "complete_ns", "copying", "source_end", "state_ns")
 
     def __init__(self, complete_ns: int) -> None:
         self.source_end = -1
         self.complete_ns = complete_ns
         self.copying = False
+        self.state_ns = 0
         self._goal: tuple[int, int] | None = None  # an end of the source that is not reached, and its time
 
     def note(self, source_end: int, seen_ns: int, high_watermark: int) -> None:

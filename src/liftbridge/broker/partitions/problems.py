@@ -87,4 +87,5 @@ class Problems:
             or own.get(Source.METADATA)
             or own.get(Source.MIRROR)
             or self._flaw
+            or own.get(Source.MIRROR_STATE)
         )

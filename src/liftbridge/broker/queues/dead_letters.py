@@ -180,9 +180,16 @@ class DeadLetters:
         self, partition: Partition, request: pb.LettersRequest, first: int, limit: int
     ) -> AsyncGenerator[api_pb2.Message, None]:
         only = RecordFilter(
-            subjects=[self._subject], headers=[(f"{HEADER}Id".encode(), request.queue.encode())]
+            subjects=[self._subjects_in(partition.stream)],
+            headers=[(f"{HEADER}Id".encode(), request.queue.encode())],
         )
         return scan(partition, max(first, partition.model.purged), limit, only)
+
+    def _subjects_in(self, stream: Stream) -> bytes:
+        """Return the subjects of letters. Restored and mirrored ones have the namespace of their first
+        cluster."""
+        records_such = any(each.endswith((SUFFIX, "*", ">")) for each in stream.subjects)
+        return self._subject if records_such else b"*" + SUFFIX.encode()
 
     async def _find(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:
         answer = pb.LettersAnswer(next=request.until)

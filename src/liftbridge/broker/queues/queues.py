@@ -30,6 +30,7 @@ from liftbridge.exposition import Families
 from liftbridge.metadata.brokers import BrokerState
 from liftbridge.metadata.errors import MetadataError, invalid
 from liftbridge.metadata.features import QUEUES_LEVEL
+from liftbridge.metadata.model import is_unfinished
 from liftbridge.metadata.operations import DeleteStream
 from liftbridge.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
 from liftbridge.proto import queue_pb2
@@ -39,6 +40,7 @@ from liftbridge.queues.delays import SECOND
 from liftbridge.queues.state import QueueState
 from liftbridge.queues.stored import HEAD, decode
 from liftbridge.queues.table import MAX_GROUPS, Answer, Request
+from liftbridge.queues.transfer import is_copy
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 
 REFRESH_SECONDS = 10.0
@@ -99,6 +101,8 @@ class Queues:
             raise invalid(f"the name of stream {shown(key[0])} is too long to add {SUFFIX} for dead letters")
         partition, leading = await self.leaders.leading(*key[:2])
         fence = fence_of(partition, key[2])
+        if not await self._may_load(partition, fence, create=create):
+            return
         answer = await self.store.ask(Request(kind=Request.CREATE if create else Request.OPEN, fence=fence))
         if answer.outcome == Answer.TOO_MANY:
             text = f"{partition} has {MAX_GROUPS} queues; delete those that are not needed"
@@ -127,6 +131,18 @@ class Queues:
         )
         self._tasks.start_soon(self._run, key, queue)
         await queue.stored()
+
+    async def _may_load(self, partition: Partition, fence: pb.Fence, *, create: bool) -> bool:
+        """A queue that is loaded gets no more state from a restore or from the source of a mirror. So only a
+        worker or an operator loads the copied queue of a mirror, and nobody that of an unfinished restore."""
+        stream = self.leaders.state.stream(partition.stream.name)
+        if create and is_unfinished(stream):
+            text = f"stream {stream.name!r} is being restored; its queues begin when the restore has ended"
+            raise rpc_error(StatusCode.UNAVAILABLE, text)
+        if create or stream.mirror is None:
+            return not is_unfinished(stream)
+        answer = await self.store.ask(Request(kind=Request.READ, fence=fence))
+        return HEAD in answer.parts and not is_copy(answer.parts)
 
     async def _run(self, key: Key, queue: RunningQueue) -> None:
         await queue.run()
@@ -198,7 +214,7 @@ def fence_of(partition: Partition, group: str) -> pb.Fence:
         name=pb.Name(stream=partition.stream.name, partition=partition.model.id, group=group),
         stream_id=partition.stream.stream_id.bytes,
         epoch=partition.model.leader_epoch,
-        run=secrets.randbits(64),
+        run=secrets.randbits(64) | 1,
         partitions=len(partition.stream.partitions),
     )
 

@@ -92,7 +92,8 @@ class RunningQueue:
         self._store = store
         self._dead_letters = dead_letters
         self._group = fence.name.group
-        self._id = f"{uuid.UUID(bytes=fence.stream_id).hex}/{fence.name.partition}/{self._group}"
+        origin = uuid.UUID(bytes=core.state.letters.origin or fence.stream_id)
+        self._id = f"{origin.hex}/{fence.name.partition}/{self._group}"
         self._senders: dict[Call, Sender] = {}
         self._scope = trio.CancelScope()
         self._to_read, self._to_write, self._to_bury, self._to_tick = Signal(), Signal(), Signal(), Signal()

@@ -22,13 +22,14 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, urlsplit
 
-from liftbridge.cli.exits import CommandError, Exit, unreadable
+from liftbridge.backup.reporting import BackupError, Failure
 
 PAGE = 1000
 """So many objects fit into one answer to a listing, and into one deletion."""
 # A wrong endpoint has to fail soon. One that has answered before gets time for a restart, or for a slow line.
 _HASTY = timedelta(seconds=15), {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
-_PATIENT = timedelta(minutes=5), {"max_retries": 30, "retry_timeout": timedelta(minutes=3)}
+# The backoff is random and may stay short, so only the time limits the retries.
+_PATIENT = timedelta(minutes=5), {"max_retries": 1 << 20, "retry_timeout": timedelta(minutes=3)}
 
 _T = TypeVar("_T")
 
@@ -58,7 +59,7 @@ _ADDRESS = re.compile(r"([a-z0-9]+)://([A-Za-z0-9][A-Za-z0-9._-]*)(/[^#]*)?(?:#(
 _SECRET_NAME = re.compile(r"KEY|SECRET|TOKEN|PASSWORD")
 
 
-class StoreError(CommandError):
+class StoreError(BackupError):
     """The storage cannot do it. The text says why, and what to do."""
 
 
@@ -68,6 +69,10 @@ class MissingError(StoreError):
 
 class TakenError(StoreError):
     """An object has that name already."""
+
+
+class _BusyError(StoreError):
+    """The storage has answered that it is unavailable for now."""
 
 
 class Listed(NamedTuple):
@@ -94,11 +99,11 @@ class Address:
             raise StoreError(
                 "write object storage as s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. "
                 "Credentials and the endpoint belong into the environment, such as AWS_ENDPOINT_URL",
-                Exit.USAGE,
+                Failure.USAGE,
             )
         path = "/".join(filter(None, (found[3] or "").split("/")))
         if {".", ".."} & set(path.split("/")):
-            raise StoreError("a path in object storage has no . or ..; leave them out", Exit.USAGE)
+            raise StoreError("a path in object storage has no . or ..; leave them out", Failure.USAGE)
         return cls(found[1], found[2], path, None if found[4] is None else int(found[4]))
 
     def __str__(self) -> str:
@@ -144,7 +149,8 @@ class Store:
             try:
                 options["root_certificate"] = Path(bundle).read_bytes()
             except OSError as error:
-                raise StoreError(str(unreadable(f"AWS_CA_BUNDLE {bundle}", error)), Exit.USAGE) from None
+                text = f"AWS_CA_BUNDLE {bundle}: {error.strerror}; name a PEM file that this user may read"
+                raise StoreError(text, Failure.USAGE) from None
         url = f"{self._address.scheme}://{self._address.bucket}/{quote(self._address.path)}"
         return self._call("use", lambda: from_url(url, client_options=options, retry_config=retries))
 
@@ -192,7 +198,12 @@ class Store:
         with self._lock:
             self.requests += 1
         at = self._patient if self._answered and not hasty else self._hasty
-        result = self._call(doing, lambda: request(at))
+        try:
+            result = self._call(doing, lambda: request(at))
+        except _BusyError:
+            if hasty or at is self._patient:
+                raise
+            result = self._call(doing, lambda: request(self._patient))  # the endpoint is right
         self._answered = True
         return result
 
@@ -206,57 +217,72 @@ class Store:
             kind = StoreError
             if isinstance(error, AlreadyExistsError):
                 kind = TakenError
+            elif "status code: 503" in str(error):
+                kind = _BusyError
             elif isinstance(error, FileNotFoundError) and not _NO_BUCKET.search(str(error)):
-                kind, why, status = MissingError, "there is no such object", Exit.NOT_FOUND
+                kind, why, status = MissingError, "there is no such object", Failure.NOT_FOUND
         # Outside of the handler, so that the error of the library is not even its context.
         raise kind(f"cannot {doing} {self}: {self._without_secrets(why)}", status)
 
-    def _cause(self, text: str, *, deleting: bool) -> tuple[str, Exit]:
+    def _cause(self, text: str, *, deleting: bool) -> tuple[str, Failure]:
         """Why the library has failed with this text, and what to do."""
         provider, endpoint = self._provider, self._endpoint or "the storage"
         if _NO_CREDENTIALS.search(text):
             advice = f"set {provider.credentials}, or give this machine a role"
             profiles = "; profiles in ~/.aws are not read" if provider.prefix == "AWS_" else ""
-            return f"there are no credentials; {advice}{profiles}", Exit.DENIED
+            return f"there are no credentials; {advice}{profiles}", Failure.DENIED
         if _NO_BUCKET.search(text):
-            return f"{endpoint} has no bucket {self._address.bucket!r}; create it first", Exit.NOT_FOUND
+            return f"{endpoint} has no bucket {self._address.bucket!r}; create it first", Failure.NOT_FOUND
         if _WRONG_REGION.search(text):
             region = _tag("Region", text) or "that of the bucket"
-            return f"the bucket is in another region; set AWS_REGION to {region}", Exit.USAGE
+            return f"the bucket is in another region; set AWS_REGION to {region}", Failure.USAGE
         if "(code: AccessDenied)" in text:  # of one object in a deletion that was answered with 200
-            return f"{endpoint} answers AccessDenied; allow that in the bucket's policy", Exit.DENIED
+            return f"{endpoint} answers AccessDenied; allow that in the bucket's policy", Failure.DENIED
         if answer := re.search(r"status code: (\d{3}[A-Za-z ]*)", text):
             advice, status = self._refusal(text, int(answer[1][:3]))
             if deleting and provider.prefix == "AWS_":
                 advice += ". Some storages need AWS_DISABLE_BULK_DELETE=true"
             return f"{endpoint} answers {_tag('Code', text) or answer[1].strip()}{advice}", status
         if "InvalidCertificate" in text:
-            advice = "name its authority in AWS_CA_BUNDLE or SSL_CERT_FILE"
-            return f"the certificate of {endpoint} is not trusted or not for that name; {advice}", Exit.DENIED
+            name = re.search(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)", text)
+            kind = name[1].removesuffix("Context") if name else "unknown"
+            cause = _CERTIFICATE_ERRORS.get(kind, f"is refused ({kind}); replace it")
+            return f"the certificate of {endpoint} {cause}", Failure.DENIED
+        if alert := re.search(r"(AlertReceived|PeerIncompatible)\(\s*(\w+)", text):
+            advice = "it has to accept TLS 1.2 or 1.3 without a client certificate"
+            return f"the TLS handshake with {endpoint} fails ({alert[2]}); {advice}", Failure.DENIED
+        if "InvalidContentType" in text:
+            return (
+                f"{endpoint} does not use TLS on this port; write http:// in {provider.endpoints[0]}",
+                Failure.UNAVAILABLE,
+            )
         check = f"check {provider.endpoints[0]}"
         if "HTTP error" in text:
-            reasons = re.findall(r'message: "([^"]+)"|(TimedOut|dns error|InvalidContentType)', text)
+            reasons = re.findall(r'message: "([^"]+)"|(TimedOut|dns error)', text)
             reason = f" ({''.join(reasons[-1])})" if reasons else ""
             proxies = "".join(f", {name}" for name in os.environ if _PROXY.fullmatch(name))
-            return f"{endpoint} does not answer{reason}; {check}{proxies}, and the network", Exit.UNAVAILABLE
+            return (
+                f"{endpoint} does not answer{reason}; {check}{proxies}, and the network",
+                Failure.UNAVAILABLE,
+            )
         if "invalid list response" in text:
-            return f"{endpoint} is no object storage; {check}", Exit.UNAVAILABLE
-        return f"{text.splitlines()[0]}; check the variables {provider.prefix}*", Exit.FAILED
+            return f"{endpoint} is no object storage; {check}", Failure.UNAVAILABLE
+        return f"{text.splitlines()[0]}; check the variables {provider.prefix}*", Failure.FAILED
 
-    def _refusal(self, text: str, status: int) -> tuple[str, Exit]:
+    def _refusal(self, text: str, status: int) -> tuple[str, Failure]:
         """What to do about an answer with a status of HTTP. It continues a sentence."""
         code, credentials = _tag("Code", text), self._provider.credentials
         if code in _ADVICE:
             return f"; {_ADVICE[code][0]}", _ADVICE[code][1]
         if "Content-MD5" in text or "Object Lock" in text:
-            return "; a bucket with Object Lock needs AWS_CHECKSUM_ALGORITHM=SHA256", Exit.USAGE
+            return "; a bucket with Object Lock needs AWS_CHECKSUM_ALGORITHM=SHA256", Failure.USAGE
         if code == "AccessDenied":
-            return f"; allow that in the bucket's policy, or check {credentials}", Exit.DENIED
+            return f"; allow that in the bucket's policy, or check {credentials}", Failure.DENIED
         if status in (401, 403):
-            return f"; check {credentials}", Exit.DENIED
+            return f"; check {credentials}", Failure.DENIED
         if code:
-            return f": {_tag('Message', text)}", Exit.UNAVAILABLE if status >= 500 else Exit.FAILED
-        return f"; check {self._provider.endpoints[0]}, and whether the storage runs", Exit.UNAVAILABLE
+            return f": {_tag('Message', text)}", Failure.UNAVAILABLE if status >= 500 else Failure.FAILED
+        return f"; check {self._provider.endpoints[0]}, and whether the storage runs", Failure.UNAVAILABLE
 
     def _without_secrets(self, text: str) -> str:
         for name, secret in self._variables.items():
@@ -271,13 +297,35 @@ _WRONG_REGION = re.compile(r"<Region>|PermanentRedirect|incorrectly configured r
 _NO_CREDENTIALS = re.compile(
     r"Missing (AccessKeyId|SecretAccessKey)|/latest/(api/token|meta-data)|/computeMetadata/|/identity/oauth2/"
 )
+# By the names that the library's TLS implementation has for them.
+_CERTIFICATE_ERRORS = {
+    "UnknownIssuer": (
+        "is not signed by a trusted authority; name the authority in AWS_CA_BUNDLE or SSL_CERT_FILE, and let "
+        "the storage send its intermediate certificates"
+    ),
+    "CaUsedAsEndEntity": (
+        "is marked as an authority (basicConstraints CA:TRUE), which the certificate of a server must not "
+        "be; create it again with `-addext basicConstraints=critical,CA:FALSE`"
+    ),
+    "NotValidForName": (
+        "is not valid for that host name; use a name from its subjectAltName in the endpoint, or add this one"
+    ),
+    "Expired": "has expired; renew it, or check the clock of this machine",
+    "NotValidYet": "is not valid yet; check the clock of this machine",
+    "BadSignature": "was not signed by the authority of that name in AWS_CA_BUNDLE; name the right one",
+    "InvalidPurpose": "is not meant for servers; issue it with the extended key usage serverAuth",
+    "UnsupportedCertVersion": "has version 1 of X.509; issue it again with a subjectAltName",
+}
 _ADVICE = {
-    "ExpiredToken": ("get new credentials, and set AWS_SESSION_TOKEN", Exit.DENIED),
-    "RequestTimeTooSkewed": ("set the clock of this machine", Exit.DENIED),
-    "InvalidObjectState": ("the object is in an archive: have the storage bring it back first", Exit.FAILED),
+    "ExpiredToken": ("get new credentials, and set AWS_SESSION_TOKEN", Failure.DENIED),
+    "RequestTimeTooSkewed": ("set the clock of this machine", Failure.DENIED),
+    "InvalidObjectState": (
+        "the object is in an archive: have the storage bring it back first",
+        Failure.FAILED,
+    ),
     "NotImplemented": (
         "it may lack conditional writes (If-None-Match)",
-        Exit.FAILED,
+        Failure.FAILED,
     ),
 }
 
@@ -295,10 +343,10 @@ def _check_variables(variables: Mapping[str, str], provider: _Provider) -> None:
         in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name
         if in_requests and not name.endswith("_FILE") and not re.fullmatch(r"[!#-&(-~]*", text):
             text = f"{name} has a blank, a quote, a line end or another character that it cannot have"
-            raise StoreError(f"{text}; set it again", Exit.USAGE)
+            raise StoreError(f"{text}; set it again", Failure.USAGE)
         if name in provider.endpoints and not _is_endpoint(text):
             text = f"{name} is no endpoint; write https://HOST or http://HOST:PORT, without credentials"
-            raise StoreError(text, Exit.USAGE)
+            raise StoreError(text, Failure.USAGE)
 
 
 def _is_endpoint(text: str) -> bool:

@@ -15,18 +15,17 @@ Tests: tests/cli/test_object_backups.py.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-from liftbridge.cli.backup_file import BackupFileError
-from liftbridge.cli.object_backups.leases import Lease, Seen
-from liftbridge.cli.object_backups.manifest import DATA, Manifest, backup_of, manifest_name, numbers, summary
-from liftbridge.cli.object_backups.store import MissingError, Store
-from liftbridge.cli.output import note
+from liftbridge.backup.file_format import BackupFileError
+from liftbridge.backup.objects.leases import Lease, Seen
+from liftbridge.backup.objects.manifest import DATA, Manifest, backup_of, manifest_name, numbers, summary
+from liftbridge.backup.objects.store import MissingError, Store
 
 
-def prune(store: Store, lease: Lease, keep: int) -> list[int]:
-    """Keep so many complete backups. Returns the numbers of the deleted ones. Raises CommandError."""
+def prune(store: Store, lease: Lease, keep: int, note: Callable[[str], None]) -> list[int]:
+    """Keep so many complete backups. Returns the numbers of the deleted ones. Raises BackupError."""
     existing = numbers(store)
     try:
         kept = _newest(store, existing, keep)

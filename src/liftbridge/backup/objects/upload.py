@@ -12,7 +12,6 @@ Tests: tests/cli/test_object_backups.py.
 
 from __future__ import annotations
 
-import argparse
 import secrets
 import time
 from collections.abc import Callable, Sequence
@@ -21,15 +20,16 @@ from typing import TypeVar
 import trio
 
 from liftbridge import client as lc
-from liftbridge.cli.backup_file import BackupFileError
-from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.object_backups import manifest as manifests
-from liftbridge.cli.object_backups.incremental import IncrementalBackup, Uploads
-from liftbridge.cli.object_backups.leases import Lease
-from liftbridge.cli.object_backups.manifest import DATA, Manifest, backup_of, manifest_name
-from liftbridge.cli.object_backups.pruning import prune
-from liftbridge.cli.object_backups.store import Address, MissingError, Store, TakenError
-from liftbridge.cli.output import Output, counted, note, plain
+from liftbridge.backup.file_format import BackupFileError
+from liftbridge.backup.objects import manifest as manifests
+from liftbridge.backup.objects.incremental import IncrementalBackup, Uploads
+from liftbridge.backup.objects.leases import Lease
+from liftbridge.backup.objects.manifest import DATA, Manifest, backup_of, manifest_name
+from liftbridge.backup.objects.pruning import prune
+from liftbridge.backup.objects.store import Address, MissingError, Store, TakenError
+from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.formatting import counted
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import backup_pb2
 
 WATCH_SECONDS = 1.0
@@ -42,47 +42,43 @@ async def _blocking(call: Callable[..., _T], *arguments: object) -> _T:
 
 
 async def back_up(
-    options: argparse.Namespace, client: lc.Client, output: Output, names: Sequence[str]
-) -> None:
-    """Make a backup, and say what it has. Raises CommandError and LiftbridgeError."""
-    address = Address.of(options.output)
+    url: str,
+    client: lc.Client,
+    names: Sequence[str],
+    reporter: Reporter,
+    *,
+    full: bool,
+    keep: int | None,
+    deletions: bool,
+) -> Upload:
+    """Make a complete backup. Raises BackupError, also if an incomplete one was made, and LiftbridgeError.
+
+    Arguments:
+        full: whether to send everything, and not only what is new.
+        keep: afterwards delete all but so many complete backups. None keeps all.
+        deletions: whether a stream that is deleted meanwhile makes the backup incomplete.
+    """
+    address = Address.of(url)
     if address.number is not None:
-        raise CommandError(f"a backup gets the next number by itself; write -o {address}", Exit.USAGE)
+        raise BackupError(f"a backup gets the next number by itself; write -o {address}", Failure.USAGE)
     store = Store(address)
     lease = Lease(store, "backup", time.time_ns())
     try:
         await _blocking(lease.take)
-        await _wait_for_others(store, lease)
-        run = _Run(store, client, full=options.full)
-        fault = await run.make(names, deletions=not options.all)
-        deleted = await _blocking(run.clean_up, lease, options.keep)
+        await _wait_for_others(store, lease, reporter)
+        upload = Upload(store, client, reporter, full=full)
+        fault = await upload.make(names, deletions=deletions)
+        upload.deleted = await _blocking(upload.clean_up, lease, keep)
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(lease.release)
-    made = run.summary
-    where = f"{store}#{made.number}"
     if fault is not None:
-        raise CommandError(f"{fault}; everything else is in {where}", fault.status)
-    output.result(
-        f"{counted(made.messages, 'message')} of {counted(made.streams, 'stream')} are in {plain(where)}; "
-        f"sent {counted(run.messages, 'message')}, {store.sent} bytes in {counted(store.requests, 'request')}"
-        + (f"; deleted {counted(len(deleted), 'older backup')}" if deleted else ""),
-        {
-            "file": where,
-            "backup": made.number,
-            "streams": run.saved,
-            "messages": made.messages,
-            "bytes": made.bytes,
-            "sent_messages": run.messages,
-            "sent_bytes": store.sent,
-            "requests": store.requests,
-            "deleted_backups": deleted,
-        },
-    )
+        raise BackupError(f"{fault}; everything else is in {store}#{upload.summary.number}", fault.failure)
+    return upload
 
 
-async def _wait_for_others(store: Store, lease: Lease) -> None:
-    """Wait until earlier backups have ended or expired. Raises CommandError if one shows that it lives."""
+async def _wait_for_others(store: Store, lease: Lease, reporter: Reporter) -> None:
+    """Wait until earlier backups have ended or expired. Raises BackupError if one shows that it lives."""
     first: dict[str, float] = {}
     while True:
         earlier = {
@@ -93,45 +89,50 @@ async def _wait_for_others(store: Store, lease: Lease) -> None:
         if not earlier:
             return
         if not first:
-            note(f"another backup to {store} runs or was killed; waiting some seconds to see which")
+            reporter.note(f"another backup to {store} runs or was killed; waiting some seconds to see which")
         if any(first.setdefault(name, written) != written for name, written in earlier.items()):
-            raise CommandError(f"another backup to {store} runs; try again when it has ended", Exit.EXISTS)
+            raise BackupError(f"another backup to {store} runs; try again when it has ended", Failure.EXISTS)
         await trio.sleep(WATCH_SECONDS)
 
 
-class _Run:
+class Upload:
     """One attempt at the next backup.
 
     Attributes:
         messages: how many it has sent.
         saved: the streams that it has completely.
+        deleted: the numbers of the older backups that it has deleted.
     """
 
-    def __init__(self, store: Store, client: lc.Client, *, full: bool) -> None:
+    def __init__(self, store: Store, client: lc.Client, reporter: Reporter, *, full: bool) -> None:
         self.summary = backup_pb2.Summary(run=secrets.token_hex(8))
         self.messages = 0
         self.saved: list[str] = []
-        self._store = store
+        self.store = store
+        self.deleted: list[int] = []
         self._client = client
+        self._reporter = reporter
         self._full = full
         self._left: list[str] = []
         """Objects of interrupted runs."""
 
-    async def make(self, names: Sequence[str], *, deletions: bool) -> CommandError | None:
-        """Send the objects and the manifest. Returns what `Backup.fault` does."""
-        store, summary = self._store, self.summary
+    async def make(self, names: Sequence[str], *, deletions: bool) -> BackupError | None:
+        """Send the objects and the manifest. Returns what `Export.fault` does."""
+        store, summary = self.store, self.summary
         base = await _blocking(self._base)
         await self._check_base(base, names)
         listed = await _blocking(store.list, DATA)
         lost = sum(each.name not in listed for each in base.objects())
         if lost:
-            note(
+            self._reporter.note(
                 f"{store} has lost {counted(lost, 'object')} of backup {base.summary.number}; this backup "
                 "sends again what the streams still have. Check the lifecycle rules of the bucket"
             )
         async with trio.open_nursery() as tasks:
             uploads = Uploads(store, summary.number, listed, tasks)
-            backup = IncrementalBackup(self._client, names, base, {} if self._full else listed, uploads)
+            backup = IncrementalBackup(
+                self._client, names, base, {} if self._full else listed, uploads, self._reporter
+            )
             await backup.run()
         fault = backup.fault(deletions=deletions)
         self.messages, self.saved = uploads.messages, backup.saved
@@ -145,15 +146,15 @@ class _Run:
 
     def _base(self) -> Manifest:
         """Choose the number, and return the backup before it."""
-        newest = max(manifests.numbers(self._store), default=0)
+        newest = max(manifests.numbers(self.store), default=0)
         self.summary.number = newest + 1
         try:
-            base = Manifest.load(self._store, newest) if newest else Manifest()
+            base = Manifest.load(self.store, newest) if newest else Manifest()
         except MissingError:
             raise self._overtaken() from None
         except BackupFileError as error:
             if not self._full:
-                raise CommandError(f"{error}. --full makes a backup that does not need it") from None
+                raise BackupError(f"{error}. --full makes a backup that does not need it") from None
             base = Manifest()
         self.summary.parent_run = base.summary.run
         return base
@@ -161,16 +162,17 @@ class _Run:
     async def _check_base(self, base: Manifest, names: Sequence[str]) -> None:
         if not base.summary.number:
             return
-        where = f"{self._store}#{base.summary.number}"
+        where = f"{self.store}#{base.summary.number}"
         # After a disaster, a timer would replace the backups with those of an empty cluster.
         if base.summary.cluster_id != (await self._client.cluster.status()).cluster_id and not self._full:
-            raise CommandError(
+            raise BackupError(
                 f"{where} is of another cluster; choose another path, or give --full once to go on there",
-                Exit.EXISTS,
+                Failure.EXISTS,
             )
-        left_out = sorted((base.streams.keys() - names) & (await self._client.metadata()).streams.keys())
+        covered = {*names, *(name + DEAD_LETTER_SUFFIX for name in names)}
+        left_out = sorted((base.streams.keys() - covered) & (await self._client.metadata()).streams.keys())
         if left_out:
-            note(
+            self._reporter.note(
                 f"{where} has stream {left_out[0]}, and this backup does not. Restores take the newest "
                 "backup, and --keep counts all: give each choice of streams a path of its own"
             )
@@ -186,8 +188,8 @@ class _Run:
                 summary.new_bytes += each.bytes if backup_of(each.name) == summary.number else 0
 
     def _commit(self, manifest: Manifest) -> None:
-        """Create the manifest. Raises CommandError if another backup was faster."""
-        store, number = self._store, self.summary.number
+        """Create the manifest. Raises BackupError if another backup was faster."""
+        store, number = self.store, self.summary.number
         if max(manifests.numbers(store), default=0) >= number:
             raise self._overtaken()
         try:
@@ -203,24 +205,24 @@ class _Run:
 
     def _has_successor(self) -> bool:
         try:
-            return manifests.summary(self._store, self.summary.number + 1).parent_run == self.summary.run
+            return manifests.summary(self.store, self.summary.number + 1).parent_run == self.summary.run
         except MissingError:
             return False
 
-    def _overtaken(self) -> CommandError:
-        text = f"another backup to {self._store} has ended first, and this one is dropped; run it again"
-        return CommandError(text, Exit.EXISTS)
+    def _overtaken(self) -> BackupError:
+        text = f"another backup to {self.store} has ended first, and this one is dropped; run it again"
+        return BackupError(text, Failure.EXISTS)
 
     def clean_up(self, lease: Lease, keep: int | None) -> list[int]:
         """Delete what interrupted runs have left, and old backups. Returns the numbers of those."""
-        store, number = self._store, self.summary.number
+        store, number = self.store, self.summary.number
         try:
             if keep is not None:
-                return prune(store, lease, keep)
+                return prune(store, lease, keep, self._reporter.note)
             store.delete(self._left + [name for name, each in lease.others().items() if each.expired])
-        except CommandError as error:
+        except BackupError as error:
             if keep is not None:
                 text = f"{store}#{number} is made, but --keep has failed: {error}"
-                raise CommandError(text, error.status) from None
-            note(f"what earlier backups have left behind stays: {error}")
+                raise BackupError(text, error.failure) from None
+            self._reporter.note(f"what earlier backups have left behind stays: {error}")
         return []

@@ -3,7 +3,7 @@
     backups/0000000007          the manifest of backup 7
     data/0000000007/<digest>    messages of one partition, which an attempt at backup 7 has sent
 
-Both have the blocks of a backup file (`cli/backup_file.py`) behind a magic of their own. A manifest has
+Both have the blocks of a backup file (`backup/file_format.py`) behind a magic of their own. A manifest has
 `StoredPartition` in place of messages, and names all objects that its backup needs. So no backup depends on
 the manifest of another one. The digest lets an attempt use what an interrupted one has sent.
 
@@ -20,13 +20,13 @@ from __future__ import annotations
 import hashlib
 import io
 import re
-import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from liftbridge.cli.backup_file import BackupFileError, BackupWriter, read_blocks
-from liftbridge.cli.object_backups.store import Store
-from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.backup.file_format import BackupFileError, BackupWriter, read_blocks
+from liftbridge.backup.messages import checksum_of
+from liftbridge.backup.objects.store import Store
+from liftbridge.proto import backup_pb2
 
 MANIFESTS, DATA = "backups", "data"
 _MANIFEST_MAGIC, _DATA_MAGIC = b"LBMANIFE", b"LBOBJECT"
@@ -64,14 +64,20 @@ def summary(store: Store, number: int) -> backup_pb2.Summary:
 
 @dataclass
 class Manifest:
-    """All of a backup but its messages."""
+    """All of a backup but its messages.
+
+    Attributes:
+        erased: by stream and partition, offsets that its objects may have and readers skip. It is not stored,
+            because only a manifest that was joined from two has any.
+    """
 
     summary: backup_pb2.Summary = field(default_factory=backup_pb2.Summary)
     header: backup_pb2.Header = field(default_factory=backup_pb2.Header)
     streams: dict[str, backup_pb2.Stream] = field(default_factory=dict)
-    cursors: dict[str, list[backup_pb2.Cursors]] = field(default_factory=dict)
+    state: dict[str, list[backup_pb2.Block]] = field(default_factory=dict)
     partitions: dict[str, dict[int, backup_pb2.StoredPartition]] = field(default_factory=dict)
     gaps: list[backup_pb2.Gap] = field(default_factory=list)
+    erased: dict[tuple[str, int], Sequence[int]] = field(default_factory=dict)
 
     @classmethod
     def load(cls, store: Store, number: int) -> Manifest:
@@ -89,8 +95,8 @@ class Manifest:
             self.header = block.header
         elif kind == "stream":
             self.streams[block.stream.name] = block.stream
-        elif kind == "cursors":
-            self.cursors.setdefault(block.cursors.stream, []).append(block.cursors)
+        elif kind in ("cursors", "states"):
+            self.state.setdefault(getattr(block, kind).stream, []).append(block)
         elif kind == "stored_partition":
             stored = block.stored_partition
             self.partitions.setdefault(stored.stream, {})[stored.partition] = stored
@@ -102,8 +108,7 @@ class Manifest:
         yield backup_pb2.Block(header=self.header)
         for name, stream in self.streams.items():
             yield backup_pb2.Block(stream=stream)
-            for cursors in self.cursors.get(name, ()):
-                yield backup_pb2.Block(cursors=cursors)
+            yield from self.state.get(name, ())
 
     def all_partitions(self) -> Iterator[backup_pb2.StoredPartition]:
         for partitions in self.partitions.values():
@@ -138,16 +143,6 @@ def decode_messages(store: Store, stored: backup_pb2.StoredObject) -> list[backu
     if checksum != stored.checksum:
         raise BackupFileError(f"{where} has other messages than its backup has sent; use another backup")
     return blocks
-
-
-def checksum_of(messages: Iterable[bytes], before: int = 0) -> int:
-    for message in messages:
-        before = zlib.crc32(message, before)
-    return before
-
-
-def offset_of(message: bytes) -> int:
-    return api_pb2.Message.FromString(message).offset
 
 
 def _encoded(magic: bytes, blocks: Iterable[backup_pb2.Block], end: backup_pb2.End) -> bytes:

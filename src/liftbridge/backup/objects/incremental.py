@@ -9,6 +9,8 @@ Otherwise the whole partition is read and compared with the old objects, and tho
 - It has lost its newest messages, and others may have their offsets.
 - An old object is missing in the storage.
 
+If messages have expired, the same is done from the first object that has one of them.
+
 Invariants:
 - Objects of another stream with the same name are never used.
 - Memory holds `UPLOADS` objects, the one that is being filled, and a few numbers for each of the others.
@@ -18,25 +20,26 @@ Tests: tests/cli/test_object_backups.py.
 
 from __future__ import annotations
 
+import time
 import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 import trio
 
 from liftbridge import client as lc
-from liftbridge.cli.backup import Backup, Progress, stored_form
-from liftbridge.cli.object_backups.manifest import (
+from liftbridge.backup.export import Advance, Export
+from liftbridge.backup.messages import checksum_of, expiry_of, offset_of, stored_form
+from liftbridge.backup.objects.manifest import (
     Manifest,
-    checksum_of,
     data_name,
     encode_messages,
-    offset_of,
 )
-from liftbridge.cli.object_backups.store import Listed, Store
-from liftbridge.cli.output import note
+from liftbridge.backup.objects.store import Listed, Store
+from liftbridge.backup.reporting import Reporter
 from liftbridge.proto import api_pb2, backup_pb2
 
 OBJECT_BYTES = 16 << 20
@@ -126,6 +129,7 @@ class _Cutter:
             stored.first_time = stored.newest_time = first.timestamp
         stored.newest_time = max(stored.newest_time, *[parse(each).timestamp for each in messages])
         stored.last_offset, stored.last_checksum = offset_of(messages[-1]), zlib.crc32(messages[-1])
+        stored.expires = min(filter(None, [stored.expires, *map(expiry_of, messages)]), default=0)
         stored.messages += len(messages)
         stored.checksum = checksum_of(messages, stored.checksum)
         if len(messages) < len(block.messages.messages):
@@ -142,6 +146,7 @@ class _Cutter:
         self._begin()
         if self._old and _content(self._old[0]) == _content(new):
             self._partition.objects.append(self._old[0])
+            self._partition.objects[-1].expires = new.expires  # older manifests do not have it
         else:
             self._partition.objects.append(new)
             await self._uploads.start(self._partition.objects[-1], blocks)
@@ -151,7 +156,7 @@ def _content(stored: backup_pb2.StoredObject) -> tuple[int, ...]:
     return stored.first_offset, stored.last_offset, stored.messages, stored.checksum, stored.last_checksum
 
 
-class IncrementalBackup(Backup):
+class IncrementalBackup(Export):
     """Fills `manifest`, but for its summary. `base` is the backup before, which may be empty, and `usable`
     has the objects that need not be sent again."""
 
@@ -162,8 +167,9 @@ class IncrementalBackup(Backup):
         base: Manifest,
         usable: Mapping[str, Listed],
         uploads: Uploads,
+        reporter: Reporter,
     ) -> None:
-        super().__init__(client, names, self._take)
+        super().__init__(client, names, self._take, reporter)
         self.manifest = Manifest()
         self._base = base
         self._usable = usable
@@ -179,6 +185,7 @@ class IncrementalBackup(Backup):
                 if number not in self.manifest.partitions.get(name, ()):
                     kept = self._new_partition(name, number, old.first_offset, old)
                     kept.compacted, kept.erasures = old.compacted, old.erasures
+                    kept.knows_expiry = old.knows_expiry
                     kept.objects.extend(filter(self._is_usable, old.objects))
 
     async def _take(self, block: backup_pb2.Block) -> None:
@@ -186,8 +193,6 @@ class IncrementalBackup(Backup):
             assert self._cutter is not None
             await self._cutter.add(block)
             return
-        if block.HasField("stream"):
-            block.stream.created = self._created[block.stream.name]
         self.manifest.add(block)
 
     async def _contents(self) -> dict[tuple[str, int], lc.PartitionContents]:
@@ -214,7 +219,7 @@ class IncrementalBackup(Backup):
         return new
 
     async def _write_partition(
-        self, name: str, number: int, found: lc.PartitionContents, progress: Progress
+        self, name: str, number: int, found: lc.PartitionContents, advance: Advance
     ) -> None:
         old = self._old_partitions(name).get(number, backup_pb2.StoredPartition())
         objects = [each for each in old.objects if each.last_offset >= found.first_offset]
@@ -225,23 +230,28 @@ class IncrementalBackup(Backup):
             raise
         except lc.LiftbridgeError as error:
             await self._same_stream(name)
-            self._note_unreadable(name, number, str(error))
+            self._note_unreadable(name, number, error)
             return
         if truncated:
-            note(f"partition {number} of stream {name} has lost messages that the last backup has")
+            self._reporter.note(
+                f"partition {number} of stream {name} has lost messages that the last backup has"
+            )
         new = self._new_partition(name, number, found.first_offset, old)
         new.truncations += truncated
         new.compacted = self._compacted.get(name, True)
         new.erasures = found.erasures or 0
         changed = truncated or new.compacted or old.compacted or new.erasures != old.erasures
-        grown = not changed and found.first_offset >= old.first_offset
-        if grown and objects and len(usable) == len(objects):
-            new.objects.extend(objects)
-            start, usable = objects[-1].last_offset + 1, []
-            progress.finish(start - found.first_offset)
+        new.knows_expiry = True
+        grown = not changed and old.knows_expiry and found.first_offset >= old.first_offset
+        if grown and len(usable) == len(objects):
+            now = time.time_ns()
+            kept = list(takewhile(lambda each: not 0 < each.expires <= now, objects))
+            new.objects.extend(kept)
+            start, usable = kept[-1].last_offset + 1 if kept else found.first_offset, objects[len(kept) :]
+            advance(start - found.first_offset)
             found = replace(found, first_offset=start)
         self._cutter = _Cutter(new, usable, self._uploads)
-        await super()._write_partition(name, number, found, progress)
+        await super()._write_partition(name, number, found, advance)
         await self._cutter.cut()
         new.next_offset = found.high_watermark + 1
 
@@ -265,7 +275,7 @@ class IncrementalBackup(Backup):
         for stop in (offset, None):  # without a stop, the server sends many that nobody reads
             try:
                 async with self._client.subscribe(
-                    name, number, start=offset, stop=stop, reverse=True, resume=True
+                    name, number, start=offset, stop=stop, reverse=True, resume=True, keep_paused=True
                 ) as messages:
                     if batch := await messages.encoded_batch():
                         return batch[0]

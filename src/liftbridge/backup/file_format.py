@@ -15,8 +15,6 @@ The last block is an `End`, and "LBBACKED" follows it. So a file that was cut of
 last bytes or when it is read. Memory is limited by the largest message.
 
 docs/backup.md has the same for other programs. Objects in object storage differ only in their magic.
-
-Tests: tests/cli/test_backup_file.py.
 """
 
 from __future__ import annotations
@@ -28,9 +26,10 @@ from collections.abc import Iterator
 from typing import BinaryIO, Protocol
 
 import zstandard
+from google.protobuf.message import DecodeError
 
-from liftbridge.cli.deferred import backup_pb2
-from liftbridge.cli.exits import CommandError
+from liftbridge.backup.reporting import BackupError
+from liftbridge.proto import backup_pb2
 
 MAGIC = b"LBBACKUP"
 END_MAGIC = b"LBBACKED"
@@ -51,7 +50,7 @@ _BLOCK = struct.Struct("<IIB")
 _NONE, _ZSTD = 0, 1
 
 
-class BackupFileError(CommandError):
+class BackupFileError(BackupError):
     """A file is no backup, damaged or incomplete. The text says which, and what to do."""
 
 
@@ -137,6 +136,11 @@ def gap_text(gap: backup_pb2.Gap, what: str = "backup") -> str:
     """What is missing in a backup or a copy, and why."""
     if gap.positions:
         return f"the {what} lacks positions of consumers and groups in stream {gap.stream!r}: {gap.reason}"
+    if gap.denied:
+        return (
+            f"the {what} lacks the dead letters in stream {gap.stream!r}, so their jobs cannot be retried: "
+            f"{gap.reason}; allow this login Subscribe on that stream"
+        )
     if not gap.partitions:
         return f"the {what} has stream {gap.stream!r} not or in part: {gap.reason}"
     numbers = ", ".join(map(str, gap.partitions))
@@ -162,8 +166,6 @@ def _read(file: BinaryIO, size: int) -> bytes:
 
 def _decode(content: bytes, checksum: int, codec: int) -> backup_pb2.Block | None:
     """A block, None if it is damaged."""
-    from google.protobuf.message import DecodeError
-
     if zlib.crc32(content, zlib.crc32(bytes([codec]))) != checksum or codec not in (_NONE, _ZSTD):
         return None
     try:

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
-from liftbridge.cli.object_backups.store import Store, StoreError
+from liftbridge.backup.objects.store import Store, StoreError
 
 FOLDER = "leases"
 RENEW_SECONDS = 5.0

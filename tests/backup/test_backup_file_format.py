@@ -7,7 +7,7 @@ import io
 
 import pytest
 
-from liftbridge.cli.backup_file import BackupFileError, BackupWriter, check_complete, read_blocks
+from liftbridge.backup.file_format import BackupFileError, BackupWriter, check_complete, read_blocks
 from liftbridge.proto import backup_pb2
 
 BLOCKS = [

@@ -1,10 +1,12 @@
 """Chooses a backup in object storage and reads it, for `liftbridge restore` and for tables.
 
 Without a time, that is the newest complete backup. For a time, two are joined. The last one before it has
-what was deleted, purged or compacted later. The first one after it has the messages in between.
+what was deleted, purged or compacted later. The first one after it has the messages in between, and says
+which messages were erased in between.
 
 Invariants:
 - Each object is checked against its manifest before one of its messages is used.
+- A message that was erased before the later of two joined backups is not read from the earlier one.
 - Memory holds the manifests and `AHEAD` objects, beside the one that is being used.
 
 Tests: tests/cli/test_object_backups.py.
@@ -13,25 +15,25 @@ Tests: tests/cli/test_object_backups.py.
 from __future__ import annotations
 
 import threading
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 
-from liftbridge.cli.backup_file import BackupFileError
-from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.object_backups.leases import Lease
-from liftbridge.cli.object_backups.manifest import (
+from liftbridge.backup.file_format import BackupFileError
+from liftbridge.backup.messages import checksum_of, offset_of
+from liftbridge.backup.objects.leases import Lease
+from liftbridge.backup.objects.manifest import (
     DATA,
     Manifest,
-    checksum_of,
     decode_messages,
     numbers,
-    offset_of,
     summary,
 )
-from liftbridge.cli.object_backups.store import Address, MissingError, Store, StoreError
-from liftbridge.cli.output import time_as_text
+from liftbridge.backup.objects.store import Address, MissingError, Store, StoreError
+from liftbridge.backup.reporting import BackupError, Failure
+from liftbridge.formatting import time_as_text
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import api_pb2, backup_pb2
 
 AHEAD = 3
@@ -39,7 +41,7 @@ _LIST = "`liftbridge restore {} --list` shows the backups"
 
 
 class Reader:
-    """The backups at a URL. `tell` gets what a user should know. Methods block, and raise CommandError."""
+    """The backups at a URL. `tell` gets what a user should know. Methods block, and raise BackupError."""
 
     def __init__(self, url: str, tell: Callable[[str], None]) -> None:
         self._address = Address.of(url)
@@ -87,7 +89,7 @@ class Reader:
                 return [each.number, *chosen]
             chosen = [each.number]
         if not chosen:
-            raise CommandError(f"{self.store} has no complete backup; check the path", Exit.NOT_FOUND)
+            raise BackupError(f"{self.store} has no complete backup; check the path", Failure.NOT_FOUND)
         return chosen
 
     def _lease(self, chosen: Iterable[int]) -> None:
@@ -96,7 +98,7 @@ class Reader:
                 self._leases.append(Lease(self.store, "restore", number))
                 self._leases[-1].take()
         except StoreError as error:
-            if error.status is not Exit.DENIED:
+            if error.failure is not Failure.DENIED:
                 raise
             self._tell(
                 f"without the right to write to {self.store}, `backup --keep` does not see this restore"
@@ -107,16 +109,17 @@ class Reader:
             return Manifest.load(self.store, number)
         except MissingError:
             text = f"{self.store} has no backup {number}; {_LIST.format(self.store)}"
-            raise CommandError(text, Exit.NOT_FOUND) from None
+            raise BackupError(text, Failure.NOT_FOUND) from None
 
     def blocks(self, streams: Collection[str], until: int | None) -> Iterator[backup_pb2.Block]:
         """The blocks that a file would have, with the messages of some streams; none stands for all. With
         `until`, partitions end somewhere behind that time."""
         manifest = self.manifest(until, leased=True)
         wanted = [
-            (each, objects_until(each.objects, until))
+            # A restore may need dead letters that are newer than the time.
+            (each, objects_until(each.objects, None if each.stream.endswith(DEAD_LETTER_SUFFIX) else until))
             for each in manifest.all_partitions()
-            if not streams or each.stream in streams
+            if not streams or _is_or_follows(each.stream, streams)
         ]
         objects = [each for _, some in wanted for each in some]
         listed = self.store.list(DATA)
@@ -124,27 +127,30 @@ class Reader:
             if each.name not in listed:
                 raise self._lost(each)
         yield from manifest.beginning()
-        contents = self.contents(objects)
+        contents = self._contents(objects)
         for partition, some in wanted:
             end = backup_pb2.PartitionEnd(
                 stream=partition.stream, partition=partition.partition, next_offset=partition.next_offset
             )
-            first = partition.first_offset
-            for each in some:
-                for block in next(contents):
-                    messages = block.messages.messages
-                    if each.first_offset < first:
-                        del messages[: bisect_left(messages, first, key=offset_of)]
-                    if messages:
-                        end.messages += len(messages)
-                        end.checksum = checksum_of(messages, end.checksum)
-                        yield block
-                first = each.last_offset + 1
+            for blocks in _trimmed(manifest, partition, some, contents):
+                for block in blocks:
+                    end.messages += len(block.messages.messages)
+                    end.checksum = checksum_of(block.messages.messages, end.checksum)
+                    yield block
             if partition.next_offset >= 0:
                 yield backup_pb2.Block(partition_end=end)
         yield backup_pb2.Block(end=backup_pb2.End(gaps=manifest.gaps))
 
-    def contents(self, objects: Iterable[backup_pb2.StoredObject]) -> Iterator[list[backup_pb2.Block]]:
+    def contents(
+        self,
+        manifest: Manifest,
+        partition: backup_pb2.StoredPartition,
+        objects: Sequence[backup_pb2.StoredObject],
+    ) -> Iterator[list[backup_pb2.Block]]:
+        """The blocks of each of some objects of a partition, with the messages that belong to the backup."""
+        return _trimmed(manifest, partition, objects, self._contents(objects))
+
+    def _contents(self, objects: Iterable[backup_pb2.StoredObject]) -> Iterator[list[backup_pb2.Block]]:
         """The blocks of each object. The next ones are fetched meanwhile."""
         coming: deque[Future[list[backup_pb2.Block]]] = deque()
         for each in objects:
@@ -164,11 +170,38 @@ class Reader:
         except BaseException as error:  # whoever waits for it raises it
             result.set_exception(error)
 
-    def _lost(self, stored: backup_pb2.StoredObject) -> CommandError:
-        return CommandError(
+    def _lost(self, stored: backup_pb2.StoredObject) -> BackupError:
+        return BackupError(
             f"{self.store}/{stored.name} is missing: `backup --keep` or a lifecycle rule has deleted it; use "
             f"another backup. {_LIST.format(self.store)}"
         )
+
+
+def _is_or_follows(name: str, streams: Collection[str]) -> bool:
+    """Whether a stream is one of some streams, or may have their dead letters."""
+    parent = name.removesuffix(DEAD_LETTER_SUFFIX)
+    return name in streams or (parent != name and _is_or_follows(parent, streams))
+
+
+def _trimmed(
+    manifest: Manifest,
+    partition: backup_pb2.StoredPartition,
+    objects: Sequence[backup_pb2.StoredObject],
+    contents: Iterator[list[backup_pb2.Block]],
+) -> Iterator[list[backup_pb2.Block]]:
+    """Yield the next `contents`, those of `objects`, without the messages that are purged, erased, or taken
+    from another object."""
+    first, erased = partition.first_offset, manifest.erased.get((partition.stream, partition.partition), ())
+    for each in objects:
+        blocks = next(contents)
+        gone = {offset for offset in erased if each.first_offset <= offset <= each.last_offset}
+        for messages in (block.messages.messages for block in blocks):
+            del messages[bisect_right(messages, each.last_offset, key=offset_of) :]
+            del messages[: bisect_left(messages, first, key=offset_of)]
+            if gone:
+                messages[:] = [message for message in messages if offset_of(message) not in gone]
+        first = max(first, each.last_offset + 1)
+        yield [block for block in blocks if block.messages.messages]
 
 
 def objects_until(
@@ -183,13 +216,17 @@ def _joined(before: Manifest, after: Manifest, until: int) -> Manifest:
     """The streams that there were at a time, from a backup before it, which may be empty, and a later one."""
     joined = Manifest(summary=after.summary)
     deleted = {gap.stream for gap in after.gaps if gap.deleted}
-    for name in {**before.streams, **after.streams}:
+    latest = set[str]()  # the streams whose state is that of the later backup
+    for name in sorted({**before.streams, **after.streams}):
         old, new = before.streams.get(name), after.streams.get(name)
         if old is None:
             assert new is not None
             # A restored stream has messages that are older than itself.
             firsts = (each.objects[0] for each in after.partitions.get(name, {}).values() if each.objects)
-            if new.created > until and all(each.first_time > until for each in firsts):
+            is_later = new.created > until and all(each.first_time > until for each in firsts)
+            if (
+                is_later and name.removesuffix(DEAD_LETTER_SUFFIX) not in latest
+            ):  # its queues need the letters
                 continue
             source = after
         elif new is None or name in deleted:
@@ -197,22 +234,30 @@ def _joined(before: Manifest, after: Manifest, until: int) -> Manifest:
         else:
             source = after if old.created != new.created and new.created <= until else before
         joined.streams[name] = source.streams[name]
-        joined.cursors[name] = source.cursors.get(name, [])
+        joined.state[name] = list(source.state.get(name, []))
+        latest.update([name] if source is after else [])
         joined.partitions[name] = source.partitions.get(name, {})
         joined.gaps += [gap for gap in source.gaps if gap.stream == name]
         if old is not None and new is not None and old.created == new.created and name not in deleted:
-            _extend(joined, name, after.partitions.get(name, {}).values())
+            _extend(joined, name, after)
     if not joined.streams:
         text = f"no backup has a stream as old as {time_as_text(until)}; choose a later time"
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise BackupError(text, Failure.NOT_FOUND)
     joined.header = backup_pb2.Header(streams=list(joined.streams))
     return joined
 
 
-def _extend(joined: Manifest, name: str, later: Iterable[backup_pb2.StoredPartition]) -> None:
-    """Add to a stream what a later backup has behind its messages."""
+def _extend(joined: Manifest, name: str, after: Manifest) -> None:
+    """Add to a stream the messages and the erasures that only a later backup has."""
     partitions = joined.partitions[name]
-    for new in later:
+    erasures = {}
+    for block in after.state.get(name, ()):
+        for item in block.states.items:
+            if item.HasField("erasures"):
+                erasures[item.partition] = item.erasures
+                joined.erased[name, item.partition] = item.erasures.offsets
+                joined.state[name].append(block)
+    for new in after.partitions.get(name, {}).values():
         old = partitions.get(new.partition)
         if old is None or not old.objects or old.truncations != new.truncations:
             partitions[new.partition] = new
@@ -220,9 +265,22 @@ def _extend(joined: Manifest, name: str, later: Iterable[backup_pb2.StoredPartit
         if new.first_offset > old.next_offset:
             reason = f"offsets {old.next_offset} to {new.first_offset - 1} were removed between two backups"
             joined.gaps.append(backup_pb2.Gap(stream=name, partitions=[new.partition], reason=reason))
-        last = old.objects[-1].last_offset
+        known = erasures.get(new.partition, backup_pb2.Erasures())
+        if new.erasures != old.erasures and not (
+            known.forgotten <= old.erasures and new.erasures <= known.forgotten + len(known.offsets)
+        ):
+            # Not all erased offsets are known. The later backup has read the partition again, and lacks them.
+            _end_before(old, new.first_offset)
+        last = old.objects[-1].last_offset if old.objects else -1
         old.objects.extend(each for each in new.objects if each.last_offset > last)
         old.next_offset = max(old.next_offset, new.next_offset)
     definition = api_pb2.CreateStreamRequest.FromString(joined.streams[name].definition)
     definition.partitions = max(definition.partitions, len(partitions))
     joined.streams[name].definition = definition.SerializeToString()
+
+
+def _end_before(partition: backup_pb2.StoredPartition, offset: int) -> None:
+    """Leave out the messages of a partition from an offset on."""
+    del partition.objects[bisect_left(partition.objects, offset, key=lambda each: each.first_offset) :]
+    if partition.objects:
+        partition.objects[-1].last_offset = min(partition.objects[-1].last_offset, offset - 1)

@@ -1,0 +1,62 @@
+"""Copies a stream: an export whose blocks go straight into a restore, in the same cluster or another one.
+
+Invariant: a copy that would lack something fails, and is deleted again.
+
+Tests: tests/cli/test_cli_stream_copy.py.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from liftbridge import client as lc
+from liftbridge.backup.export import Export, is_unfinished
+from liftbridge.backup.plan import Choices
+from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.backup.restore import Restore
+from liftbridge.metadata.words import RESERVED_NAMES
+from liftbridge.proto import backup_pb2
+
+_WAITING_BLOCKS = 2
+
+
+async def copy_stream(
+    source: lc.Client,
+    name: str,
+    target: lc.Client,
+    choices: Choices,
+    reporter: Reporter,
+    call_timeout: float | None,
+) -> Restore:
+    """Copy a stream, and return the finished restore. Raises BackupError and LiftbridgeError."""
+    await _check_names(source, name, target, choices.name or name)
+    sending, blocks = trio.open_memory_channel[backup_pb2.Block](_WAITING_BLOCKS)
+
+    async def pass_on(block: backup_pb2.Block) -> None:
+        if not choices.consumers:
+            export.lost_positions.clear()
+        if fault := export.fault(deletions=True):
+            raise fault
+        if block.HasField("end"):
+            del block.end.gaps[:]  # the export has reported those that are no fault
+        await sending.send(block)
+
+    export = Export(source, [name], pass_on, reporter, choices.what)
+    restore = Restore(choices, reporter, target, call_timeout)
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(export.run)
+        await restore.run(blocks.receive)
+    return restore
+
+
+async def _check_names(source: lc.Client, name: str, target: lc.Client, copy: str) -> None:
+    if name in RESERVED_NAMES:
+        raise BackupError(f"stream {name!r} belongs to the servers, and cannot be copied", Failure.USAGE)
+    original = await source.stream(name)
+    existing = (await target.metadata([copy])).streams.get(copy)
+    # A restore replaces what an interrupted one has left. That must not be the stream that is copied.
+    if existing and (
+        not is_unfinished(existing) or existing.creation_timestamp == original.creation_timestamp
+    ):
+        text = f"there is a stream {copy!r}; delete it first, or choose another name for the copy"
+        raise BackupError(text, Failure.EXISTS)

@@ -1,0 +1,318 @@
+"""Exports streams as the blocks of a backup, while the cluster runs.
+
+An export is consistent: it reads the state of all streams first, then the ends of all partitions, and then
+the messages up to there. So no consumer's state refers to a message or a dead letter that is missing.
+
+Streams may be deleted, and servers may fail, during an export. That costs it only what cannot be read any
+more. It reports each gap, and records it in the last block.
+
+Invariant: an export changes nothing in the cluster. Only servers of older versions resume a paused partition
+that is read.
+
+Tests: tests/cli/test_cli_backup.py, tests/backup/test_backup_state.py.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
+
+import trio
+
+from liftbridge import client as lc
+from liftbridge.backup.description import has_server_subject
+from liftbridge.backup.file_format import gap_text
+from liftbridge.backup.messages import stored_form
+from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.backup.state import export_stream, state_blocks
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.proto import backup_pb2
+
+BLOCK_BYTES = 1 << 20
+# After so long without a message, the export checks that the stream was not replaced by another one.
+IDLE_TIMEOUT = 5.0
+# How long the export polls for the answer of a leader that has just been elected.
+ELECTION_TIMEOUT = 5.0
+POLL_INTERVAL = 0.1
+
+Advance = Callable[[int], None]
+"""Reports that so many further offsets are done."""
+
+
+class Export:
+    """Turns some streams and their dead-letter streams into blocks, and passes each to `write`.
+
+    Notes call the result `what`.
+
+    Attributes:
+        messages: the number of messages that were written.
+        gaps: the messages that could not be read, by stream.
+        lost_positions: the same for the state of consumers.
+    """
+
+    def __init__(
+        self,
+        client: lc.Client,
+        names: Sequence[str],
+        write: Callable[[backup_pb2.Block], Awaitable[None]],
+        reporter: Reporter,
+        what: str = "backup",
+    ) -> None:
+        self.messages = 0
+        self.gaps: dict[str, backup_pb2.Gap] = {}
+        self.lost_positions: dict[str, backup_pb2.Gap] = {}
+        self._client = client
+        self._names = list(names)
+        self._added: set[str] = set()  # dead-letter streams that nobody has named
+        self._write = write
+        self._reporter = reporter
+        self._what = what
+        self._is_older = False
+        self._created: dict[str, int] = {}
+        """When each stream was created: another one may get its name."""
+
+    @property
+    def saved(self) -> list[str]:
+        """The streams that the backup has completely."""
+        return [name for name in self._names if name not in self.gaps and name not in self.lost_positions]
+
+    @property
+    def _all_gaps(self) -> list[backup_pb2.Gap]:
+        return [*self.gaps.values(), *self.lost_positions.values()]
+
+    def fault(self, *, deletions: bool) -> BackupError | None:
+        """The error for what is missing, None if nothing is. `deletions` says whether a stream that was
+        deleted should be there."""
+        faults = [
+            gap
+            for gap in self._all_gaps
+            if not gap.denied and not (gap.deleted and (not deletions or gap.stream in self._added))
+        ]
+        if not faults:
+            return None
+        others = len({gap.stream for gap in faults}) - 1
+        more = f", and {others} more streams lack something" if others else ""
+        failure = Failure.NOT_FOUND if all(gap.deleted for gap in faults) else Failure.FAILED
+        return BackupError(
+            f"the {self._what} is incomplete: {gap_text(faults[0], self._what)}{more}", failure
+        )
+
+    async def run(self) -> None:
+        """Write everything."""
+        status = await self._client.cluster.status()
+        header = backup_pb2.Header(created=time.time_ns(), cluster_id=status.cluster_id, streams=self._names)
+        await self._write(backup_pb2.Block(header=header))
+        known = await self._client.metadata()
+        for name in self._names:  # which grows
+            with self._noting_deletion(name):
+                info = await self._same_stream(name, None if name in self._added else known)
+                await self._write_stream(info, known)
+        contents = await self._contents()
+        total = sum(each.high_watermark + 1 - each.first_offset for each in contents.values())
+        with self._reporter.progress(total, self._what) as advance:
+            for (name, number), found in sorted(contents.items()):
+                if name not in self.gaps or not self.gaps[name].deleted:
+                    with self._noting_deletion(name):
+                        await self._write_partition(name, number, found, advance)
+        end = backup_pb2.End(messages=self.messages, gaps=self._all_gaps)
+        await self._write(backup_pb2.Block(end=end))
+
+    @contextmanager
+    def _noting_deletion(self, name: str) -> Iterator[None]:
+        """Go on with the other streams if this one does not exist any more."""
+        try:
+            yield
+        except lc.NotFoundError:
+            self.gaps[name] = backup_pb2.Gap(stream=name, reason="it was deleted meanwhile", deleted=True)
+            self.lost_positions.pop(name, None)
+            self._reporter.note(gap_text(self.gaps[name], self._what))
+
+    def _note_unreadable(self, name: str, number: int, error: object) -> None:
+        # A login that was set up for one stream may lack the right for its dead letters.
+        reason, denied = str(error), name in self._added and isinstance(error, lc.PermissionDeniedError)
+        gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason, denied=denied))
+        gap.partitions.append(number)
+        self._reporter.note(
+            gap_text(backup_pb2.Gap(stream=name, partitions=[number], reason=reason), self._what)
+        )
+
+    async def _same_stream(self, name: str, known: lc.Metadata | None = None) -> lc.StreamInfo:
+        """The stream of that name, if it is still the one that the backup has begun with.
+
+        `known` is what a server has told of all streams just now; None asks for this one. Raises
+        NotFoundError.
+        """
+        found = await self._client.stream(name) if known is None else known.streams.get(name)
+        if found is None or found.creation_timestamp != self._created.setdefault(
+            name, found.creation_timestamp
+        ):
+            raise lc.StreamDeletedError(lc.StatusCode.NOT_FOUND, f"stream {name!r} was deleted")
+        return found
+
+    async def _write_stream(self, info: lc.StreamInfo, known: lc.Metadata) -> None:
+        """Write the description and the state of a stream, and add its dead-letter stream to the export."""
+        name = info.name
+        if is_unfinished(info):
+            self._reporter.note(f"stream {name} is what an interrupted restore has left, and lacks messages")
+        exported = await export_stream(self._client, name)
+        if not exported.description.has_all_state and not self._is_older:
+            self._is_older = True
+            self._reporter.note(
+                f"the servers run an older version, which cannot export work queues, so the {self._what} has "
+                "none; if you use queues, upgrade the servers and run this again"
+            )
+        if exported.problem:
+            self.lost_positions[name] = backup_pb2.Gap(stream=name, reason=exported.problem, positions=True)
+            self._reporter.note(gap_text(self.lost_positions[name], self._what))
+        exported.description.created = info.creation_timestamp
+        await self._write(backup_pb2.Block(stream=exported.description))
+        for block in state_blocks(name, exported.items):
+            await self._write(block)
+        dead, has_queues = name + DEAD_LETTER_SUFFIX, exported.has("queue")
+        if dead in self._names:
+            return
+        # The first job may have died since the export began.
+        found = (await self._client.metadata([dead]) if has_queues else known).streams.get(dead)
+        if found is not None and (has_queues or has_server_subject(dead, found.subject)):
+            self._names.append(dead)
+            self._added.add(dead)
+
+    async def _contents(self) -> dict[tuple[str, int], lc.PartitionContents]:
+        """Return the bounds of the partitions that can be read."""
+        partitions: dict[str, list[int]] = {}
+        known = await self._client.metadata()
+        for name in [name for name in self._names if name not in self.gaps]:
+            with self._noting_deletion(name):
+                found = (await self._same_stream(name, known)).partitions
+                if paused := [number for number, info in found.items() if info.paused]:
+                    await self._open_paused(name, paused)
+                partitions[name] = sorted(found)
+        contents, known = await self._answers_of_leaders(partitions)
+        readable = {}
+        for name, numbers in partitions.items():
+            with self._noting_deletion(name):
+                await self._same_stream(name, known)
+                for number in numbers:
+                    each = contents.get((name, number))
+                    if each is not None and each.next_offset >= 0:
+                        readable[name, number] = each
+                        continue
+                    problem = None if each is None else each.problem
+                    self._note_unreadable(name, number, problem or "its leader does not answer")
+        return readable
+
+    async def _answers_of_leaders(
+        self, partitions: Mapping[str, Sequence[int]]
+    ) -> tuple[dict[tuple[str, int], lc.PartitionContents], lc.Metadata]:
+        """Ask the leaders of partitions what they have, and then which streams there still are. A leader that
+        has just been elected, as in a new stream, may need a moment."""
+        found: dict[tuple[str, int], lc.PartitionContents] = {}
+        silent = list(partitions)
+        until = trio.current_time() + ELECTION_TIMEOUT
+        while True:
+            if silent:
+                found |= await self._client.cluster.contents(silent)
+            known = await self._client.metadata()
+            silent = [
+                name
+                for name in silent
+                if name in known.streams
+                and any(_is_silent(found.get((name, each))) for each in partitions[name])
+            ]
+            if not silent or trio.current_time() >= until:
+                return found, known
+            await trio.sleep(POLL_INTERVAL)
+
+    async def _open_paused(self, name: str, numbers: Sequence[int]) -> None:
+        """Have the logs of paused partitions opened once, so that their leaders know their bounds."""
+        for number in numbers:
+            try:
+                async with self._client.subscribe(name, number, resume=True, keep_paused=True):
+                    pass
+            except lc.NotFoundError:  # noqa: PERF203
+                raise
+            except lc.LiftbridgeError:
+                continue  # the bounds stay unknown, and `_contents` reports the partition's problem
+        partitions = (await self._same_stream(name)).partitions
+        if self._is_older and not all(partitions[number].paused for number in numbers):
+            self._reporter.note(
+                f"stream {name} was paused, and these servers resume it for the {self._what}; "
+                f"`liftbridge stream pause {name}` pauses it again"
+            )
+
+    async def _write_partition(
+        self, name: str, number: int, found: lc.PartitionContents, advance: Advance
+    ) -> None:
+        end = backup_pb2.PartitionEnd(stream=name, partition=number, next_offset=found.high_watermark + 1)
+        pending, size, left = list[bytes](), 0, found.high_watermark + 1 - found.first_offset
+
+        async def write() -> None:
+            # Each block is a new object, because a refilled one would keep all that it ever had.
+            block = backup_pb2.Block()
+            block.messages.stream, block.messages.partition = name, number
+            block.messages.messages.extend(pending)
+            end.messages += len(pending)
+            pending.clear()
+            await self._write(block)
+
+        try:
+            if found.first_offset <= found.high_watermark:
+                async with aclosing(self._messages(name, number, found)) as batches:
+                    async for batch in batches:
+                        for message in batch:
+                            encoded = stored_form(message)
+                            end.checksum = zlib.crc32(encoded, end.checksum)
+                            pending.append(encoded)
+                            size += len(encoded)
+                            if size >= BLOCK_BYTES:
+                                await write()
+                                size = 0
+                        left -= len(batch)
+                        advance(len(batch))
+        except lc.InvalidArgumentError:
+            pass  # retention has removed everything up to the end
+        except lc.NotFoundError:
+            raise
+        except lc.LiftbridgeError as error:
+            # Without any server, there is nothing to go on with. A deletion closes the log first.
+            await self._same_stream(name)
+            self._note_unreadable(name, number, error)
+        if pending:
+            await write()
+        await self._write(backup_pb2.Block(partition_end=end))
+        self.messages += end.messages
+        advance(left)
+
+    async def _messages(
+        self, name: str, number: int, found: lc.PartitionContents
+    ) -> AsyncGenerator[Sequence[bytes], None]:
+        """The messages of a partition. Raises NotFoundError when the stream is not there any more."""
+        await self._same_stream(name)
+        async with self._client.subscribe(
+            name, number, start=found.first_offset, stop=found.high_watermark, resume=True, keep_paused=True
+        ) as messages:
+            while True:
+                with trio.move_on_after(IDLE_TIMEOUT) as limit:
+                    batch = await messages.encoded_batch()
+                if limit.cancelled_caught:
+                    # A new stream of the same name may not reach these offsets for years.
+                    await self._same_stream(name)
+                elif batch:
+                    yield batch
+                else:
+                    break
+        await self._same_stream(name)
+
+
+def _is_silent(partition: lc.PartitionContents | None) -> bool:
+    """Whether the leader has not answered, and no problem tells why."""
+    return partition is None or (partition.next_offset < 0 and not partition.problem)
+
+
+def is_unfinished(stream: lc.StreamInfo) -> bool:
+    """Whether a restore has created the stream, and has not ended. `broker/api/restoring.py` explains it."""
+    times = (each.readonly_changes for each in stream.partitions.values() if each.readonly)
+    untouched = [each for each in times if each.first == each.latest == stream.creation_timestamp]
+    return len(untouched) == len(stream.partitions) > 0

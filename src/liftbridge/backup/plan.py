@@ -1,0 +1,301 @@
+"""Plans a restore from the first blocks of a backup: which streams it creates, and with what.
+
+Every check that needs no message runs here, and everything that cannot be carried over is reported here. So a
+restore refuses or warns before it changes anything, and a dry run has the same checks as a real one.
+
+A copy under another name records another subject too. Otherwise it would get the messages of its original,
+and refuse them while it is read-only, which publishers would notice.
+
+Tests: tests/cli/test_cli_backup.py, tests/backup/test_backup_state.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+
+from liftbridge import client as lc
+from liftbridge.backup.description import (
+    carried_settings,
+    definition_of,
+    has_server_subject,
+    inherited,
+    settings_in_effect,
+    subjects_of,
+    with_settings,
+)
+from liftbridge.backup.export import is_unfinished
+from liftbridge.backup.kinds import kind_of
+from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.backup.state import ExportedStream, items_in
+from liftbridge.client.stream_subjects import put_subjects
+from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.model import StreamSettings
+from liftbridge.metadata.stream_subjects import check_subjects
+from liftbridge.metadata.validation import check_create_stream
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.stream_settings import FIELDS
+
+NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
+
+
+@dataclass(frozen=True)
+class Choices:
+    """What the user has chosen for a restore.
+
+    Attributes:
+        streams: those to restore, with their dead letters. Empty for all.
+        name, subjects: replace those of the one stream that is restored.
+        settings: replace those of the backup.
+        until: restore no message that is newer than this time, in ns since the epoch.
+        consumers: whether the state of consumers is restored.
+        what: what notes call the operation.
+    """
+
+    streams: Sequence[str] = ()
+    name: str | None = None
+    subjects: Sequence[str] | None = None
+    settings: StreamSettings = field(default_factory=StreamSettings)
+    until: int | None = None
+    consumers: bool = True
+    what: str = "restore"
+
+
+@dataclass
+class PlannedStream:
+    """A stream to create.
+
+    Attributes:
+        source: what the backup has of it. Items that are not restored are removed.
+        name, subjects, overrides: of the new stream.
+        parent: the stream whose dead letters it has.
+        definition: the request that creates it.
+        existing: the same dead-letter stream is in the target already, and is kept.
+    """
+
+    source: ExportedStream
+    name: str
+    subjects: Sequence[str]
+    overrides: StreamSettings
+    parent: PlannedStream | None = None
+    definition: api_pb2.CreateStreamRequest = field(default_factory=api_pb2.CreateStreamRequest)
+    existing: bool = False
+
+    @property
+    def letters_end(self) -> int:
+        """The restored queues refer to letters of this stream below this offset."""
+        items = () if self.parent is None else self.parent.source.items
+        return max((each.queue.letters_end for each in items), default=0)
+
+
+class Plan:
+    """The plan of one restore. Methods raise BackupError and LiftbridgeError.
+
+    Attributes:
+        streams: by their names in the backup. A dead-letter stream comes after its parent.
+        max_request_bytes: the limit of the target.
+        stores_state: whether the target has `RestoreState`.
+    """
+
+    def __init__(self, choices: Choices, reporter: Reporter) -> None:
+        self.choices = choices
+        self.streams: dict[str, PlannedStream] = {}
+        self.max_request_bytes: int | None = None
+        self.stores_state = True
+        self._reporter = reporter
+
+    @property
+    def state_time(self) -> int | None:
+        """The restored consumers have everything that they had confirmed by this time. None if unknown."""
+        times = [each.source.description.state_time for each in self.streams.values()]
+        return (min(times, default=0) or None) if self.choices.consumers else None
+
+    def subjects_in_backup(self, name: str) -> Sequence[str]:
+        return subjects_of(self.streams[name].source.description)
+
+    async def read(self, next_block: NextBlock) -> backup_pb2.Block:
+        """Read the blocks before the messages, and choose the streams. Returns the block that follows."""
+        named, sources = list[str](), dict[str, ExportedStream]()
+        while True:
+            block = await next_block()
+            if block.HasField("header"):
+                named = list(block.header.streams)
+            elif block.HasField("stream"):
+                sources[block.stream.name] = ExportedStream(block.stream)
+            elif (state := items_in(block)) is not None:
+                sources[state[0]].items += state[1]
+            elif block.WhichOneof("content") is not None:
+                break
+        self._choose(list(dict.fromkeys([*named, *sources])), sources)
+        for planned in self.streams.values():
+            self._define(planned)
+        self._report_omissions()
+        return block
+
+    def _choose(self, names: Sequence[str], sources: dict[str, ExportedStream]) -> None:
+        choices = self.choices
+        if missing := [name for name in choices.streams if name not in names]:
+            text = f"the backup has no stream {missing[0]!r}; it has {', '.join(names)}"
+            raise BackupError(text, Failure.NOT_FOUND)
+        parents: dict[str, str | None] = {}
+        for name in sorted(names, key=len):
+            parent = name.removesuffix(DEAD_LETTER_SUFFIX)
+            if parent in parents and _has_letters_of(sources.get(name), sources.get(parent)):
+                parents[name] = parent
+            elif not choices.streams or name in choices.streams:
+                parents[name] = None
+        if sum(parent is None for parent in parents.values()) != 1:
+            if choices.name is not None:
+                raise BackupError("--as renames one stream; choose it with --stream", Failure.USAGE)
+            if choices.subjects:
+                text = "--subject would make all streams record the same messages; choose one with --stream"
+                raise BackupError(text, Failure.USAGE)
+        for name in sorted(sources.keys() & parents.keys(), key=lambda each: each.split(".")):
+            source, of = sources[name], self.streams.get(parents[name] or "")
+            if of is None:
+                new = choices.name or name
+                subjects = choices.subjects or ([new] if choices.name else subjects_of(source.description))
+                self.streams[name] = PlannedStream(source, new, subjects, choices.settings)
+            else:
+                new, subjects = of.name + DEAD_LETTER_SUFFIX, subjects_of(source.description)
+                if new != name and not has_server_subject(name, subjects[0]):
+                    subjects = [new]
+                self.streams[name] = PlannedStream(source, new, subjects, inherited(choices.settings), of)
+
+    def _define(self, planned: PlannedStream) -> None:
+        """Make the definition for a target whose defaults are unknown, and check it."""
+        source = planned.source
+        if not self.choices.consumers:
+            source.items = [
+                each for each in source.items if (kind := kind_of(each)) and not kind.of_consumers
+            ]
+        settings = carried_settings(source.description, planned.overrides, None)
+        definition = planned.definition = with_settings(definition_of(source.description), settings)
+        definition.name = planned.name
+        put_subjects(definition, planned.subjects)
+        try:
+            partitions = check_create_stream(
+                name=planned.name,
+                subject=planned.subjects[0],
+                more_subjects=planned.subjects[1:],
+                group=definition.group,
+                partitions=definition.partitions,
+                settings=settings,
+                namespace="",
+            )
+            check_subjects(planned.subjects, partitions)
+        except MetadataError as error:
+            raise self._refusal(planned, error.text) from error
+
+    def _refusal(self, planned: PlannedStream, reason: str) -> BackupError:
+        changed = tuple(planned.subjects) != subjects_of(planned.source.description)
+        if changed and any(subject in reason for subject in planned.subjects):
+            reason += "; choose another name, or another subject with --subject"
+        return BackupError(reason)
+
+    def _report_omissions(self) -> None:
+        """Report what the backup lacks because of the version that has made it."""
+        sources = [each.source for each in self.streams.values()]
+        if self.choices.what == "restore" and not all(each.description.has_all_state for each in sources):
+            lacking = "the state of work queues, so their workers will get finished jobs again"
+            if not all(each.description.in_effect for each in sources):
+                lacking += (
+                    ", and the settings that the streams took from their server; give --encryption or "
+                    "--retention-max-age if the defaults of this cluster differ"
+                )
+            self._reporter.note(f"an older version has made this backup. It lacks {lacking}")
+        if any(kind_of(item) is None for each in sources for item in each.items):
+            self._reporter.note("the backup has state that only a newer version of liftbridge restores")
+
+    # -- the target --------------------------------------------------------------------------------------
+
+    async def check_names(self, client: lc.Client) -> None:
+        """Check that the target has none of the streams."""
+        existing = (await client.metadata()).streams
+        for planned in self.streams.values():
+            found = existing.get(planned.name)
+            if found is None or is_unfinished(found):
+                continue
+            # Deleting a stream leaves its dead letters. Their subject tells whether they are the same ones.
+            same = found.subject.partition(".")[2] == planned.subjects[0].partition(".")[2]
+            if planned.parent is None or not same or not await self._has_letters(client, planned):
+                text = f"there is a stream {planned.name!r}; delete it first, or "
+                advice = "restore under another name with --as"
+                if self.choices.what == "copy":
+                    advice = "choose another name for the copy"
+                raise BackupError(text + advice, Failure.EXISTS)
+            planned.existing = True
+            self._reporter.note(f"stream {planned.name} still has the dead letters, and stays as it is")
+
+    async def _has_letters(self, client: lc.Client, planned: PlannedStream) -> bool:
+        if planned.name != planned.source.description.name:
+            return False
+        partition = (await client.stream(planned.name)).partitions[0]
+        try:
+            found = (await client.cluster.contents([planned.name])).get((planned.name, 0))
+        except lc.PermissionDeniedError:
+            return partition.high_watermark + 1 >= planned.letters_end
+        return found is not None and found.next_offset >= planned.letters_end
+
+    async def check_target(self, client: lc.Client) -> None:
+        """Have the target check each stream, and complete its settings."""
+        for planned in self.streams.values():
+            try:
+                refusal = await self._ask_target(client, planned)
+            except lc.UnsupportedError:
+                self.stores_state, refusal = False, "its servers run an older version"
+                if has_server_subject(planned.name, planned.subjects[0]):
+                    put_subjects(planned.definition, [planned.name])  # they refuse the internal subject
+            except lc.InvalidArgumentError as error:
+                raise self._refusal(planned, error.message) from error
+            if refusal and planned.source.has("queue"):
+                planned.source.items = [each for each in planned.source.items if not each.HasField("queue")]
+                self._reporter.note(
+                    f"the work queues of stream {planned.name} are left out, so their workers will get "
+                    f"finished jobs again. The cluster cannot take them: {refusal}"
+                )
+            self._report_changes(planned)
+
+    async def _ask_target(self, client: lc.Client, planned: PlannedStream) -> str:
+        """Returns why the target cannot take queues, or nothing."""
+        description = backup_pb2.Stream()
+        description.CopyFrom(planned.source.description)
+        definition = definition_of(description)
+        put_subjects(definition, planned.subjects)
+        description.definition = definition.SerializeToString()
+        answer = await client.cluster.plan_restore(
+            planned.name,
+            description.SerializeToString(),
+            settings={FIELDS[name].name: value for name, value in planned.overrides.given().items()},
+            has_cursors=planned.source.has("cursor"),
+            has_queues=planned.source.has("queue"),
+        )
+        planned.definition = api_pb2.CreateStreamRequest.FromString(answer.definition)
+        self.max_request_bytes = answer.max_request_bytes
+        if answer.replication_factor < definition.replicationFactor:
+            planned.definition.replicationFactor = answer.replication_factor
+            self._reporter.note(
+                f"stream {planned.name} has {answer.replication_factor} replicas, not "
+                f"{definition.replicationFactor}"
+            )
+        return answer.queues_refusal
+
+    def _report_changes(self, planned: PlannedStream) -> None:
+        description = planned.source.description
+        before = subjects_of(description)
+        if planned.parent is None and tuple(planned.subjects) != before and not self.choices.subjects:
+            self._reporter.note(
+                f"stream {planned.name} records subject {planned.subjects[0]}; with --subject "
+                f"{','.join(before)} it records what {description.name} did"
+            )
+        if settings_in_effect(description).encryption and planned.overrides.encryption is False:
+            self._reporter.note(f"stream {description.name} was encrypted, and {planned.name} is not")
+
+
+def _has_letters_of(dead: ExportedStream | None, parent: ExportedStream | None) -> bool:
+    """Whether a stream with the name of a dead-letter stream is one. Users may have created it themselves."""
+    if dead is None or parent is None or dead is parent:
+        return False
+    description = dead.description
+    return parent.has("queue") or has_server_subject(description.name, subjects_of(description)[0])

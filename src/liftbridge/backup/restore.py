@@ -1,0 +1,367 @@
+"""Imports the blocks of a backup into a running cluster, as its `Plan` says.
+
+Messages keep their offsets, timestamps, keys and headers, so the state of consumers still fits. Each stream
+is read-only, and refuses workers, until it has all its messages and its state and was read again. If the
+restore fails, the streams that it has created are deleted. If it is killed, the next restore replaces them.
+
+Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_restore.py, tests/backup/test_backup_state.py.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import trio
+
+from liftbridge import client as lc
+from liftbridge.backup.export import Advance
+from liftbridge.backup.file_format import gap_text
+from liftbridge.backup.kinds import PAGE_BYTES, kind_of
+from liftbridge.backup.messages import checksum_of, offset_of, stored_form
+from liftbridge.backup.plan import Choices, NextBlock, Plan, PlannedStream
+from liftbridge.backup.reporting import BackupError, Reporter
+from liftbridge.backup.selection import Selection
+from liftbridge.backup.state import ItemKey, by_key, changes, in_batches, limited
+from liftbridge.client.stream_subjects import several_subjects
+from liftbridge.formatting import duration_text
+from liftbridge.printable import printable
+from liftbridge.proto import backup_pb2
+from liftbridge.proto.backup_pb2 import State
+
+CURSORS_AT_ONCE = 64
+CLEANUP_TIMEOUT = 30.0
+# How long the restore waits for a server that restarts. Hours of work may depend on it.
+RESTART_TIMEOUT = 120.0
+# An upper bound for the bytes of a request besides its messages, and for the framing of each message.
+_REQUEST_OVERHEAD, _MESSAGE_OVERHEAD = 320, 6
+
+
+@dataclass
+class RestoredPartition:
+    """The messages that a partition gets.
+
+    Attributes:
+        next_offset: where it continues. None until its end was read.
+    """
+
+    messages: int = 0
+    checksum: int = 0
+    next_offset: int | None = None
+
+
+@dataclass
+class RestoredStream:
+    """A stream that is being restored.
+
+    Attributes:
+        restore_id: tells it from the stream of another restore that has replaced it.
+        created: its creation in ns since the epoch, for the same purpose. 0 while it does not exist.
+        imported: the state that it has got.
+    """
+
+    plan: PlannedStream
+    selection: Selection
+    restore_id: bytes = field(default_factory=lambda: secrets.token_bytes(16))
+    created: int = 0
+    partitions: defaultdict[int, RestoredPartition] = field(
+        default_factory=lambda: defaultdict(RestoredPartition)
+    )
+    imported: dict[ItemKey, State] = field(default_factory=dict)
+
+    @property
+    def name(self) -> str:
+        return self.plan.name
+
+
+class DryRun:
+    """Reads a backup as a restore does, with all its checks, and changes nothing.
+
+    Attributes:
+        streams: by their names in the backup.
+    """
+
+    def __init__(self, choices: Choices, reporter: Reporter) -> None:
+        self.plan = Plan(choices, reporter)
+        self.streams: dict[str, RestoredStream] = {}
+        self._reporter = reporter
+
+    @property
+    def messages(self) -> int:
+        return sum(each.messages for stream in self.streams.values() for each in stream.partitions.values())
+
+    async def read_messages(self, block: backup_pb2.Block, next_block: NextBlock) -> None:
+        """Handle the blocks from the one that `Plan.read` has returned. Raises BackupError."""
+        for name, planned in self.plan.streams.items():
+            selection = Selection(self.plan.choices.until, planned.letters_end)
+            self.streams[name] = RestoredStream(planned, selection)
+        await self._begin()
+        while not block.HasField("end"):
+            if (stream := self.streams.get(block.messages.stream)) is not None:
+                await self._take_messages(stream, block.messages.partition, block.messages.messages)
+            elif (stream := self.streams.get(block.partition_end.stream)) is not None:
+                number, end = block.partition_end.partition, block.partition_end.next_offset
+                await self._end_partition(stream, number, stream.selection.cuts.get(number, end))
+            block = await next_block()
+        for gap in block.end.gaps:
+            chosen = self.plan.choices.streams
+            if not chosen or gap.stream in chosen or gap.stream in self.streams:
+                self._reporter.note(gap_text(gap))
+                await self._handle_gap(gap)
+
+    async def _take_messages(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
+        partition, selected = stream.partitions[number], stream.selection.of(number, messages)
+        for request in self._requests(stream, number, selected):
+            await self._store(stream, number, request)
+        partition.messages += len(selected)
+        partition.checksum = checksum_of(selected, partition.checksum)
+
+    def _requests(self, stream: RestoredStream, number: int, messages: list[bytes]) -> Iterator[list[bytes]]:
+        """Split messages into requests that the target accepts."""
+        limit = self.plan.max_request_bytes
+        begin, size = 0, _REQUEST_OVERHEAD
+        for index, message in enumerate(messages) if limit is not None else ():
+            assert limit is not None
+            if _REQUEST_OVERHEAD + len(message) > limit:
+                raise BackupError(
+                    f"offset {offset_of(message)} of partition {number} of stream {stream.name!r} has "
+                    f"{len(message)} bytes, and the servers take requests of at most {limit}; raise "
+                    "limits.request.max.bytes for the restore"
+                )
+            size += len(message) + _MESSAGE_OVERHEAD
+            if size > limit and index > begin:
+                yield messages[begin:index]
+                begin, size = index, _REQUEST_OVERHEAD + len(message) + _MESSAGE_OVERHEAD
+        if messages:
+            yield messages[begin:]
+
+    async def _begin(self) -> None:
+        """The streams are known, and their messages follow."""
+
+    async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
+        """Store messages."""
+
+    async def _end_partition(self, stream: RestoredStream, number: int, next_offset: int) -> None:
+        stream.partitions[number].next_offset = next_offset
+
+    async def _handle_gap(self, gap: backup_pb2.Gap) -> None:
+        """The backup lacks something of a stream."""
+
+
+class Restore(DryRun):
+    """Restores the streams of a backup. `timeout` is that of the user's calls."""
+
+    def __init__(
+        self, choices: Choices, reporter: Reporter, client: lc.Client, timeout: float | None
+    ) -> None:
+        super().__init__(choices, reporter)
+        self._client = client
+        self._timeout = max(RESTART_TIMEOUT, timeout or 0)
+
+    async def run(self, next_block: NextBlock) -> None:
+        """Restore everything, or delete what was created. Raises BackupError and LiftbridgeError."""
+        block = await self.plan.read(next_block)
+        await self.plan.check_names(self._client)
+        await self.plan.check_target(self._client)
+        try:
+            await self.read_messages(block, next_block)
+            for stream in self.streams.values():
+                await self._verify(stream)
+            for stream in self.streams.values():
+                await self._import_state(stream, self._final_state(stream))
+            # Workers may begin as soon as their stream is writable, and need the dead-letter stream then.
+            for stream in reversed(self.streams.values()):
+                await self._finish(stream)
+                await self._warn_of_retention(stream.name)
+        except BaseException:
+            with trio.move_on_after(CLEANUP_TIMEOUT) as scope:
+                scope.shield = True
+                for stream in self.streams.values():
+                    await self._delete(stream)
+            raise
+
+    async def _begin(self) -> None:
+        self.streams = {name: each for name, each in self.streams.items() if not each.plan.existing}
+        for stream in self.streams.values():
+            definition = stream.plan.definition
+            with several_subjects(definition):
+                replicas = await self._client.cluster.begin_restore(
+                    definition.SerializeToString(), restore_id=stream.restore_id
+                )
+            stream.created = (await self._client.stream(stream.name)).creation_timestamp
+            if replicas < definition.replicationFactor:
+                text = f"stream {stream.name} has {replicas} replicas, not {definition.replicationFactor}"
+                self._reporter.note(text)
+            items = stream.plan.source.items
+            await self._import_state(
+                stream, [each for each in items if (kind := kind_of(each)) and kind.before_messages]
+            )
+
+    async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
+        await self._restore_messages(stream, number, messages)
+
+    async def _restore_messages(
+        self, stream: RestoredStream, number: int, messages: Sequence[bytes] = (), next_offset: int = 0
+    ) -> int:
+        return await self._client.cluster.restore_messages(
+            stream.name,
+            number,
+            messages,
+            next_offset=next_offset,
+            restore_id=stream.restore_id,
+            created=stream.created,
+            timeout=self._timeout,
+        )
+
+    async def _end_partition(self, stream: RestoredStream, number: int, next_offset: int) -> None:
+        following = await self._restore_messages(stream, number, next_offset=next_offset)
+        if following != next_offset:
+            raise BackupError(
+                f"partition {number} of stream {stream.name!r} ends at offset {following}, not "
+                f"{next_offset}: something else has written to it"
+            )
+        await super()._end_partition(stream, number, next_offset)
+
+    async def _handle_gap(self, gap: backup_pb2.Gap) -> None:
+        stream = self.streams.get(gap.stream)
+        if stream is None:
+            return
+        if gap.deleted and not any(each.messages for each in stream.partitions.values()):
+            del self.streams[gap.stream]
+            await self._client.delete_stream(stream.name)
+            return
+        # New messages must not get offsets that consumers have handled already.
+        reached: defaultdict[int, int] = defaultdict(int)
+        for item in stream.plan.source.items:
+            if item.HasField("cursor") and item.partition < stream.plan.definition.partitions:
+                reached[item.partition] = max(reached[item.partition], item.cursor + 1)
+        for number, end in reached.items():
+            if stream.partitions[number].next_offset is None:
+                stream.partitions[number].next_offset = await self._restore_messages(
+                    stream, number, next_offset=end
+                )
+
+    # -- state -------------------------------------------------------------------------------------------
+
+    def _final_state(self, stream: RestoredStream) -> list[State]:
+        """Return the state, limited to the partitions that end earlier than their originals."""
+        ends = dict(stream.selection.cuts)
+        items = limited(stream.plan.source.items, ends)
+        # A cursor may be any number, and stays as it is otherwise. The rest has to refer to existing offsets.
+        ends = {
+            number: stream.partitions[number].next_offset or 0
+            for number in range(stream.plan.definition.partitions)
+        }
+        return [each for each in items if each.HasField("cursor")] + limited(
+            (each for each in items if not each.HasField("cursor")), ends
+        )
+
+    async def _import_state(self, stream: RestoredStream, items: Iterable[State]) -> None:
+        """Bring the state of a stream to `items`."""
+        wanted = by_key(items)
+        new = changes(stream.imported, wanted)
+        stream.imported = wanted
+        if not self.plan.stores_state:
+            await self._set_cursors(stream, [each for each in new if each.HasField("cursor")])
+            return
+        for batch in in_batches(new, min(PAGE_BYTES, (self.plan.max_request_bytes or 0) // 2) // 4):
+            await self._client.cluster.restore_state(
+                stream.name,
+                [each.SerializeToString() for each in batch],
+                restore_id=stream.restore_id,
+                created=stream.created,
+                timeout=self._timeout,
+            )
+
+    async def _set_cursors(self, stream: RestoredStream, cursors: Sequence[State]) -> None:
+        """Store cursors in servers that have no `RestoreState`."""
+        limiter = trio.CapacityLimiter(CURSORS_AT_ONCE)
+
+        async def store(item: State) -> None:
+            async with limiter:
+                await self._client.set_cursor(
+                    item.name, stream.name, item.partition, item.cursor, created=stream.created
+                )
+
+        async with trio.open_nursery() as nursery:
+            for item in cursors:
+                nursery.start_soon(store, item)
+
+    # -- the end -----------------------------------------------------------------------------------------
+
+    async def _verify(self, stream: RestoredStream) -> None:
+        """Read a stream again, and compare it with what was sent."""
+        total = sum(each.messages for each in stream.partitions.values())
+        with self._reporter.progress(total, f"checking {printable(stream.name)}") as advance:
+            for number, sent in stream.partitions.items():
+                if not sent.messages or sent.next_offset is None:
+                    continue
+                count, checksum = await self._read(stream.name, number, sent.next_offset, advance)
+                where = f"partition {number} of stream {stream.name}"
+                if count < sent.messages:
+                    self._reporter.note(
+                        f"{where} has {count} of {sent.messages} messages: its retention has removed the "
+                        "others, or they have expired. --retention-max-age 0s keeps all"
+                    )
+                elif (count, checksum) != (sent.messages, sent.checksum):
+                    raise BackupError(f"{where} is not as in the backup; please report this defect")
+
+    async def _read(self, name: str, number: int, end: int, advance: Advance) -> tuple[int, int]:
+        """Return the number and the checksum of the messages in a partition."""
+        count, checksum = 0, 0
+        try:
+            async with self._client.subscribe(
+                name, number, start="earliest", stop=end - 1, resume=True
+            ) as messages:
+                while batch := await messages.encoded_batch():
+                    count += len(batch)
+                    checksum = checksum_of(map(stored_form, batch), checksum)
+                    advance(len(batch))
+        except lc.InvalidArgumentError:
+            pass  # retention has removed everything up to the end
+        return count, checksum
+
+    async def _finish(self, stream: RestoredStream) -> None:
+        """Make the stream as writable as it was. That ends its restore, and nothing replaces it any more."""
+        if not await self._is_ours(stream):
+            raise BackupError(f"another restore has replaced stream {stream.name!r}, or it was deleted")
+        readonly = stream.plan.source.description.readonly
+        writable = [number for number in range(stream.plan.definition.partitions) if number not in readonly]
+        await self._client.set_readonly(stream.name, writable or [0], readonly=False)
+        if not writable:
+            await self._client.set_readonly(stream.name, [0], readonly=True)
+
+    async def _is_ours(self, stream: RestoredStream) -> bool:
+        try:
+            return (await self._client.stream(stream.name)).creation_timestamp == stream.created
+        except lc.NotFoundError:
+            return False
+
+    async def _delete(self, stream: RestoredStream) -> None:
+        try:
+            if not stream.created or not await self._is_ours(stream):
+                return
+            await self._client.delete_stream(stream.name)
+        except lc.LiftbridgeError as error:
+            self._reporter.note(f"stream {stream.name} is restored in part, and is not deleted: {error}")
+        else:
+            self._reporter.note(
+                f"the {self.plan.choices.what} has failed; stream {stream.name} is deleted again"
+            )
+
+    async def _warn_of_retention(self, name: str) -> None:
+        """Report messages that will soon be removed for their age."""
+        found = (await self._client.cluster.streams([name])).get(name)
+        age = None if found is None or found.settings is None else found.settings.retention_max_age
+        if found is None or not age:
+            return
+        times = [each.oldest_time for each in found.partitions.values() if each.oldest_time]
+        if times and time.time_ns() - min(times) > age / timedelta(microseconds=1) * 1000:
+            self._reporter.note(
+                f"stream {name} keeps messages for {duration_text(age)}, and will soon remove older ones. To "
+                f"keep them: liftbridge stream edit {name} --retention-max-age 0s"
+            )

@@ -1,0 +1,61 @@
+"""Selects the messages of a backup that are restored: not the expired ones, and none after a given time.
+
+With a time, a partition ends before its first newer message, as a subscription with that stop does. New
+messages get the following offsets, so the restore limits the state of consumers to that end (`cuts`).
+
+Invariant: a job that the restored queue counts as dead keeps its letter, even if it died after the time.
+Otherwise nobody could retry it.
+
+Tests: tests/cli/test_object_backups.py, tests/backup/test_backup_state.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from liftbridge.backup.messages import expiry_of
+from liftbridge.metadata.words import DEAD_LETTER_HEADER
+from liftbridge.proto import api_pb2
+
+
+class Selection:
+    """The selection for one stream.
+
+    Arguments:
+        until: the time in ns since the epoch, or None.
+        letters_end: in a dead-letter stream, the restored queues refer to letters below this offset.
+
+    Attributes:
+        cuts: the next offsets of the partitions that end earlier than in the backup.
+    """
+
+    def __init__(self, until: int | None, letters_end: int = 0) -> None:
+        self.cuts: dict[int, int] = {}
+        self._until = until
+        self._letters_end = letters_end
+
+    def of(self, partition: int, messages: Sequence[bytes]) -> list[bytes]:
+        """Return those of the next messages of a partition that are restored."""
+        if self._until is not None:
+            messages = self._up_to(self._until, partition, messages)
+        now = time.time_ns()
+        return [each for each in messages if not 0 < expiry_of(each) <= now]
+
+    def _up_to(self, until: int, partition: int, messages: Sequence[bytes]) -> list[bytes]:
+        kept = []
+        for encoded in () if partition in self.cuts else messages:
+            message = api_pb2.Message.FromString(encoded)
+            if message.timestamp <= until:
+                kept.append(encoded)
+            elif partition != 0 or message.offset >= self._letters_end:
+                self.cuts[partition] = message.offset
+                break
+            elif _job_time(message) <= until:
+                kept.append(encoded)
+        return kept
+
+
+def _job_time(letter: api_pb2.Message) -> int:
+    given = letter.headers.get(f"{DEAD_LETTER_HEADER}Timestamp", b"")
+    return int(given) if given.isdigit() else letter.timestamp

@@ -1,0 +1,58 @@
+"""Gives `liftbridge.backup` access to the places where this cluster keeps the state of streams.
+
+Tests: tests/backup/test_backup_state.py, tests/server/test_server_mirror_state.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from liftbridge.broker.api.erasing import Erasing
+from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing
+from liftbridge.broker.internal_streams.cursors import Cursors
+from liftbridge.broker.internal_streams.missing_cursors import MissingCursors
+from liftbridge.broker.queues.store import QueueStore
+from liftbridge.metadata.features import QUEUES_LEVEL
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.state import ClusterState
+from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.proto import internal_pb2, queue_state_pb2
+
+
+class ClusterStores:
+    """The `StateStores` of `backup/kinds.py`."""
+
+    def __init__(
+        self,
+        metadata: ClusterState,
+        cursors: Cursors,
+        listing: CursorListing,
+        missing_cursors: MissingCursors,
+        queues: QueueStore,
+        erasing: Erasing,
+    ) -> None:
+        self.metadata = metadata
+        self._cursors = cursors
+        self._listing = listing
+        self._missing_cursors = missing_cursors
+        self._queues = queues
+        self.erase = erasing.copy_erasures
+
+    async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
+        query = internal_pb2.CursorQuery(partition=partition, stream=stream, after=after, most=PAGE)
+        return await self._listing.page(query)
+
+    async def put_cursors(self, stream: Stream, cursor_id: str, offsets: Mapping[int, int]) -> None:
+        positions = {(stream.name, partition): offset for partition, offset in offsets.items()}
+        if stream.mirror is None:
+            await self._cursors.put_all(cursor_id, positions)
+        else:
+            await self._missing_cursors.store(cursor_id, positions, copied=True)
+
+    async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
+        if CURSORS_STREAM not in self.metadata.streams or self.metadata.usable_level < QUEUES_LEVEL:
+            return ()
+        return await self._queues.names(self._queues.partition_of(stream), stream)
+
+    async def ask_queues(self, request: queue_state_pb2.StoreRequest) -> queue_state_pb2.StoreAnswer:
+        return await self._queues.ask(request)

@@ -1,0 +1,85 @@
+"""Asks the leaders of a mirror's partitions where they end, and answers such requests.
+
+Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeAlias
+
+import trio
+
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.partitions.partition import State
+from liftbridge.broker.parts import Parts
+from liftbridge.metadata.model import PartitionKey, Stream
+from liftbridge.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.proto import internal_pb2
+
+ENDS = "mirrors.ends"
+REQUEST_TIMEOUT = 2.0
+
+End: TypeAlias = internal_pb2.MirrorEnds.End
+
+
+class Ends:
+    """The ends of mirrors. `is_copied` says whether a copier of a partition still runs on this server."""
+
+    def __init__(self, parts: Parts, is_copied: Callable[[PartitionKey], bool]) -> None:
+        self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_any
+        self._streams, self._is_copied = parts[Partitions].streams, is_copied
+        parts[Metadata].cluster.answers[ENDS] = self._answer
+
+    async def of(self, stream: Stream) -> dict[int, End]:
+        """Return what the leaders answer now. Paused partitions and those without an answer are left out."""
+        led: defaultdict[str, list[int]] = defaultdict(list)
+        for model in stream.partitions:
+            if model.leader:
+                led[model.leader].append(model.id)
+        ends: dict[int, End] = {}
+
+        async def ask(leader: str) -> None:
+            question = internal_pb2.AwaitPartitions(
+                stream_id=stream.stream_id.bytes,
+                partitions=led[leader],
+                applied=self._controller.state.applied_index,
+            ).SerializeToString()
+            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):  # the caller retries
+                answer = await self._ask(leader, ENDS, question)
+                ends.update(
+                    (each.partition, each) for each in internal_pb2.MirrorEnds.FromString(answer).ends
+                )
+
+        async with trio.open_nursery() as nursery:
+            for leader in led:
+                nursery.start_soon(ask, leader)
+        return ends
+
+    async def _answer(self, payload: bytes) -> bytes:
+        """Partitions that cannot tell yet are left out. Raises OperationError for an invalid request."""
+        question = decode_message(internal_pb2.AwaitPartitions, payload, "a question about a mirror")
+        await self._controller.consensus.wait_applied(question.applied)
+        stream_id, answer = decode_stream_id(question.stream_id), internal_pb2.MirrorEnds()
+        stream = self._controller.state.stream_by_id(stream_id)
+        stopped = stream is not None and stream.mirror is not None and stream.mirror.stopped
+        for number in question.partitions:
+            partition = self._streams.replica((stream_id, number))
+            if partition is None or partition.state is not State.LEADING or not partition.established:
+                continue
+            progress = None if partition.leading is None else partition.leading.mirror
+            if progress is not None and not (stopped and self._is_copied((stream_id, number))):
+                answer.ends.add(
+                    partition=number,
+                    leader_epoch=partition.model.leader_epoch,
+                    next_offset=partition.data.log.next_offset,
+                    committed=partition.data.high_watermark + 1,
+                    source_end=progress.source_end,
+                    complete_ns=progress.complete_ns,
+                    state_ns=progress.state_ns,
+                )
+        return answer.SerializeToString()

@@ -1,0 +1,327 @@
+"""Keeps everything of a mirror up to date except its messages: settings, consumer state and erasures.
+
+The leader of partition 0 polls the source for the same export that a backup reads (`liftbridge.backup`), and
+imports what has changed. It also creates the mirror of the dead-letter stream, once the source has one.
+
+The time of the consumer state changes with each poll, so it is kept in memory. The metadata gets it when the
+source stops answering, and otherwise now and then. After a crash, the stored time is too early and never too
+late.
+
+Invariants:
+- Imported state is limited to what the mirror has committed, so a promoted consumer skips no message.
+- A queue is imported only when the mirror has the dead letters that it refers to.
+- Everything that consumers had confirmed in the source by `MirrorProgress.state_ns` is imported.
+
+Tests: tests/server/test_server_mirror_state.py, tests/clustering/test_mirrored_clusters.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+
+import trio
+
+from liftbridge import client as lc
+from liftbridge.backup import state
+from liftbridge.backup.description import definition_of, settings_in_effect, subjects_of
+from liftbridge.backup.kinds import StateStores, kind_of
+from liftbridge.backup.state import ExportedStream, ItemKey
+from liftbridge.broker.internal_streams.cursors import SWITCH_ON
+from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.mirrors.creation import Creation
+from liftbridge.broker.mirrors.ends import End, Ends
+from liftbridge.broker.mirrors.faults import MirrorError
+from liftbridge.broker.mirrors.missed_erasures import absent_ranges
+from liftbridge.broker.mirrors.sources import Sources, SourceStream
+from liftbridge.broker.mirrors.target import EndedError, Target
+from liftbridge.broker.partition_health import Cause, Problem, Source
+from liftbridge.metadata.erasures import MAX_AT_ONCE
+from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.features import FOLLOWING_LEVEL
+from liftbridge.metadata.mirror_operations import FollowSource
+from liftbridge.metadata.mirrors import edit_for
+from liftbridge.metadata.model import OWN_SUBJECTS, Followed, Stream, StreamSettings
+from liftbridge.metadata.validation import CURSORS_STREAM, check_more_subjects
+from liftbridge.proto.backup_pb2 import State
+from liftbridge.rpc import RpcFailedError
+
+POLL_INTERVAL = 2.0
+# With many mirrors, each polls less often, so that a server makes at most so many polls per second.
+MAX_POLL_RATE = 20
+# How long a poll waits for the mirror of the dead letters, and how often it checks.
+LETTERS_TIMEOUT, LETTERS_POLL_INTERVAL = 5.0, 0.05
+# Polls that have failed for so long are a problem. An election on either side is none.
+PROBLEM_DELAY = 10.0
+# How often the time of the state is stored while the state changes, and while it does not.
+STORE_INTERVAL, IDLE_STORE_INTERVAL = 30.0, 600.0
+
+_logger = logging.getLogger("liftbridge.mirrors")
+
+
+class LastingError(MirrorError):
+    """Polls will fail until an operator changes something."""
+
+
+@dataclass
+class Services:
+    """What the followers of a server share.
+
+    Attributes:
+        count: returns how many followers there are.
+        stores: None until the server has its cursors.
+    """
+
+    controller: Controller
+    sources: Sources
+    creation: Creation
+    ends: Ends
+    count: Callable[[], int]
+    stores: StateStores | None = None
+
+
+class Follower:
+    """Follows the source during one leadership of partition 0.
+
+    Attributes:
+        failure: why the last poll has failed. None if it has not.
+    """
+
+    def __init__(self, target: Target, services: Services) -> None:
+        self.failure: MirrorError | None = None
+        self._target, self._services = target, services
+        self._controller = services.controller
+        self._polling = trio.Lock()
+        self._imported: dict[ItemKey, State] | None = None  # None if the mirror's state has to be read
+        self._failing_since = math.inf
+        self._store_at = trio.current_time() + IDLE_STORE_INTERVAL
+
+    async def run(self) -> None:
+        """Poll until the leadership ends, or the mirror stops."""
+        with suppress(EndedError):
+            while True:
+                began = trio.current_time()
+                await self.poll()
+                # A large state is copied less often, so that it does not keep the servers busy.
+                busy = 0 if self.failure else 3 * (trio.current_time() - began)
+                await trio.sleep(max(POLL_INTERVAL, busy, self._services.count() / MAX_POLL_RATE))
+
+    async def poll(self) -> None:
+        """Copy the current state of the source, and set `failure`. Raises EndedError."""
+        async with self._polling:
+            stores = self._services.stores
+            if stores is None or not self._controller.state.in_effect(FOLLOWING_LEVEL):
+                return
+            try:
+                async with self._services.sources.stream(self._target.mirror()) as source:
+                    with source.explaining():
+                        await self._copy(source, stores)
+            except MirrorError as error:
+                await self._fail(error)
+            except MetadataError as error:
+                await self._fail(_stale(error.text))
+            except RpcFailedError as error:
+                await self._fail(_stale(error.status.status_message))
+            else:
+                self.failure, self._failing_since = None, math.inf
+                self._report(None)
+
+    async def _fail(self, error: MirrorError) -> None:
+        self.failure, now = error, trio.current_time()
+        self._failing_since = min(self._failing_since, now)
+        if error.problem.cause is Cause.MIRROR_REFUSED:
+            self.failure = error = _lasting(error.problem.reason, error.problem.advice)
+        # The copier reports a source that is unreachable or gone.
+        is_own = error.problem.cause is Cause.MIRROR_STATE_STALE
+        self._report(error.problem if is_own and now >= self._failing_since + PROBLEM_DELAY else None)
+        if (followed := self._target.mirror().followed) is not None:
+            self._store_at = now
+            with suppress(MetadataError):  # the next poll retries
+                await self._record(self._stream().settings, followed)
+
+    def _report(self, problem: Problem | None) -> None:
+        partition = self._target.partition
+        if problem is not None and partition.data.problems.get(Source.MIRROR_STATE) is None:
+            _logger.warning("mirror %s: %s", partition.stream.name, problem)
+        partition.data.problems.set(Source.MIRROR_STATE, problem)
+
+    def _stream(self) -> Stream:
+        self._target.mirror()
+        return self._controller.state.stream(self._target.partition.stream.name)
+
+    # -- one poll ----------------------------------------------------------------------------------------
+
+    async def _copy(self, source: SourceStream, stores: StateStores) -> None:
+        exported = await source.export()
+        if exported.problem:
+            raise _stale(f"source {source.source.name} cannot read it: {exported.problem}")
+        followed = self._followed(exported)
+        # Each step is tried, so that a missing right for the dead letters holds up no erasure.
+        failures = list[MirrorError]()
+        letters_end = max((item.queue.letters_end for item in exported.items), default=0)
+        try:
+            dead = await self._services.creation.follow_dead_letters(self._stream(), source, exported)
+            followed = replace(followed, dead_letters=dead is not None)
+            if dead is not None and letters_end:
+                await self._wait_for_letters(dead, letters_end)
+        except MirrorError as error:
+            failures.append(error)
+        ends = await self._services.ends.of(self._stream()) if exported.items or self._imported else {}
+        state_ns, complete = await self._import(stores, exported, ends, with_letters=not failures)
+        if complete and not failures:
+            self._target.progress.state_ns = max(self._target.progress.state_ns, state_ns)
+        followed = replace(
+            followed, erasures=await self._erase_missed(source, stores, exported, ends, followed)
+        )
+        await self._record(self._services.creation.carried(exported.description, StreamSettings()), followed)
+        if failures:
+            raise failures[0]
+        if not complete:
+            raise _stale("a partition of the mirror is paused, has no leader, or has stopped copying")
+        self._check_limits(exported)
+
+    def _followed(self, exported: ExportedStream) -> Followed:
+        """Return what the metadata is to know of the source, apart from the results of this poll."""
+        stream, description = self._stream(), exported.description
+        subjects, followed = subjects_of(description), self._target.mirror().followed
+        if followed is None:
+            # An older version has created the mirror. Where it differs, either side may have been edited.
+            theirs = self._services.creation.carried(description, StreamSettings())
+            own = {name for name, value in stream.settings.given().items() if value != getattr(theirs, name)}
+            followed = Followed(own=frozenset(own if stream.subject == subjects[0] else {*own, OWN_SUBJECTS}))
+        return replace(followed, subjects=subjects, all_state=description.has_all_state)
+
+    async def _wait_for_letters(self, dead: Stream, end: int) -> None:
+        with trio.move_on_after(LETTERS_TIMEOUT):
+            while (await self._services.ends.of(dead)).get(0, End()).committed < end:  # noqa: ASYNC110
+                await trio.sleep(LETTERS_POLL_INTERVAL)
+            return
+        partition = self._services.creation.streams.partition(dead.name, 0)
+        problem = None if partition is None else partition.problem
+        reason = f"its queues refer to dead letters that mirror {dead.name} does not have yet"
+        advice = f"see `liftbridge stream info {dead.name}`; the login needs Subscribe on that stream too"
+        is_refused = problem is not None and problem.cause is Cause.MIRROR_REFUSED
+        raise _lasting(reason, advice) if is_refused else _stale(reason, advice)
+
+    async def _import(
+        self, stores: StateStores, exported: ExportedStream, ends: Mapping[int, End], *, with_letters: bool
+    ) -> tuple[int, bool]:
+        """Import what has changed. Returns the time of the state, and whether no partition was left out."""
+        stream, mirror = self._stream(), self._target.mirror()
+        known = {n: end.committed for n, end in ends.items() if not mirror.check_of(n).divergence}
+        partitions = range(definition_of(exported.description).partitions)
+        has_cursors = CURSORS_STREAM in self._controller.state.streams
+        before = self._imported if self._imported is not None else await _own_state(stores, stream)
+        wanted, state_ns, complete = {}, exported.description.state_time, True
+        for key, item in state.by_key(exported.items).items():
+            kind = kind_of(item)
+            if kind is None or (kind.of_consumers and not has_cursors):
+                continue
+            is_unknown = item.partition in partitions and item.partition not in known
+            complete = complete and not is_unknown
+            if is_unknown or (item.queue.has_letters and not with_letters):
+                if key in before:
+                    wanted[key] = before[key]
+                continue
+            (wanted[key],) = state.limited([item], known)
+            if wanted[key] != item and kind.of_consumers:
+                # Work on the missing messages was confirmed after the mirror was last complete.
+                state_ns = min(state_ns, ends[item.partition].complete_ns)
+        if changed := state.changes(before, wanted):
+            self._imported = None  # if the import fails, it is unknown how far it came
+            await state.import_state(stores, stream, changed)
+            self._store_at = min(self._store_at, trio.current_time() + STORE_INTERVAL)
+        self._imported = wanted
+        return state_ns if has_cursors or not exported.has_consumers else 0, complete
+
+    async def _erase_missed(
+        self,
+        source: SourceStream,
+        stores: StateStores,
+        exported: ExportedStream,
+        ends: Mapping[int, End],
+        followed: Followed,
+    ) -> tuple[int, ...]:
+        """Erase what the source has erased and forgotten. Returns the new `Followed.erasures`."""
+        applied = dict(enumerate(followed.erasures))
+        for item in exported.items:
+            number, erasures = item.partition, item.erasures
+            if not item.HasField("erasures") or number not in ends:
+                continue
+            if self._target.mirror().check_of(number).divergence:
+                continue
+            end = ends[number].committed
+            if erasures.forgotten > applied.get(number, 0) and end:
+                await self._erase_absent(source.client, stores, source.name, number, end)
+            pending = (index for index, offset in enumerate(erasures.offsets) if offset >= end)
+            applied[number] = erasures.forgotten + next(pending, len(erasures.offsets))
+        return tuple(applied.get(number, 0) for number in range(max(applied, default=-1) + 1))
+
+    async def _erase_absent(
+        self, client: lc.Client, stores: StateStores, name: str, number: int, end: int
+    ) -> None:
+        text = "mirror %s/%d has missed erasures of its source, and compares all messages"
+        _logger.info(text, self._stream().name, number)
+        offsets: list[int] = []
+        async with aclosing(absent_ranges(client, name, number, end)) as ranges:
+            async for absent in ranges:
+                for offset in absent:
+                    offsets.append(offset)
+                    if len(offsets) == MAX_AT_ONCE:
+                        await stores.erase(self._stream(), number, offsets, only_stored=True)
+                        offsets = []
+        await stores.erase(self._stream(), number, offsets, only_stored=True)
+
+    async def _record(self, settings: StreamSettings, followed: Followed) -> None:
+        """Give the metadata these settings and `followed`, unless it has them. Adds the time if it is due."""
+        stream, before, state_ns = (
+            self._stream(),
+            self._target.mirror().followed,
+            self._target.progress.state_ns,
+        )
+        is_due = trio.current_time() >= self._store_at or not followed.state_ns
+        operation = FollowSource(
+            stream.name, stream.stream_id, settings, self._controller.guarantees_of(settings), followed
+        )
+        edit = edit_for(stream, operation)
+        is_edited = edit.settings.given() or edit.reset or edit.add_subjects or edit.remove_subjects
+        if is_edited or followed != before or (is_due and state_ns > followed.state_ns):
+            check_more_subjects(edit.add_subjects, settings, self._controller.namespace)
+            followed = replace(followed, state_ns=max(followed.state_ns, state_ns))
+            await self._controller.propose(replace(operation, followed=followed))
+            self._store_at = trio.current_time() + IDLE_STORE_INTERVAL
+
+    def _check_limits(self, exported: ExportedStream) -> None:
+        """Raise what this mirror cannot copy at all."""
+        stream, followed = self._stream(), self._target.mirror().followed
+        if CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
+            raise _lasting("this cluster has no cursors to store it in", SWITCH_ON)
+        is_plain = not self._target.partition.settings.log.encryption
+        is_chosen = followed is not None and "encryption" in followed.own
+        if settings_in_effect(exported.description).encryption and is_plain and not is_chosen:
+            reason = f"the source is encrypted, and mirror {stream.name} is stored as plain text"
+            advice = "delete the mirror and create it again, with --no-encryption if that is wanted"
+            raise LastingError(Cause.MIRROR_STATE_STALE, reason, advice)
+
+
+async def _own_state(stores: StateStores, stream: Stream) -> dict[ItemKey, State]:
+    """Return the state that the mirror has now."""
+    items, after = list[State](), b""
+    while True:
+        page = await state.read_page(stores, stream, after)
+        if page.problem:
+            raise _stale(page.problem)
+        items += page.items
+        if not (after := page.after):
+            return state.by_key(items)
+
+
+def _stale(reason: str, advice: str = "") -> MirrorError:
+    return MirrorError(Cause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice)
+
+
+def _lasting(reason: str, advice: str) -> LastingError:
+    return LastingError(Cause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice)

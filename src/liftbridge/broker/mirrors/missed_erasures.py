@@ -1,0 +1,42 @@
+"""Finds the messages that a source has erased while its mirror was not listening.
+
+A source remembers only its latest erasures. If it has forgotten some that the mirror never saw, the mirror
+reads the partition again, and erases every message that the source does not have any more. It cannot tell
+those from messages that the source has compacted, and errs on the side of erasing.
+
+Tests: tests/server/test_server_mirror_state.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+
+from liftbridge import client as lc
+from liftbridge.backup.messages import offset_of
+
+
+async def absent_ranges(
+    client: lc.Client, stream: str, partition: int, end: int
+) -> AsyncGenerator[range, None]:
+    """Yield the offsets below `end` that have no message in the source, apart from those that retention or a
+    purge has removed. Raises LiftbridgeError."""
+    expected = 0
+    removed: list[lc.Gap] = []
+
+    def absent_before(offset: int) -> range:
+        return range(max([expected, *(gap.next for gap in removed if gap.next <= offset)]), offset)
+
+    subscription = client.subscribe(
+        stream, partition, start=0, stop=end - 1, resume=True, keep_paused=True, on_gap=removed.append
+    )
+    with suppress(lc.InvalidArgumentError):  # everything up to the end was removed
+        async with subscription as messages:
+            while batch := await messages.encoded_batch():
+                is_dense = offset_of(batch[-1]) - expected == len(batch) - 1
+                for offset in map(offset_of, batch[-1:] if is_dense else batch):
+                    if not is_dense and (absent := absent_before(offset)):
+                        yield absent
+                    expected = offset + 1
+        if absent := absent_before(end):
+            yield absent

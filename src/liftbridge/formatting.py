@@ -1,0 +1,37 @@
+"""Formats times, durations and counts for people, in the forms that the commands also accept.
+
+Tests: tests/cli/test_cli_values.py.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta, timezone
+
+
+def time_as_text(nanoseconds: int) -> str:
+    """A time in UTC to the millisecond; `-` for 0, which means never."""
+    if not nanoseconds:
+        return "-"
+    seconds, rest = divmod(nanoseconds, 1_000_000_000)
+    try:
+        moment = datetime.fromtimestamp(seconds, timezone.utc)
+    except (ValueError, OverflowError, OSError):
+        return str(nanoseconds)  # a clock that was never set
+    return f"{moment:%Y-%m-%dT%H:%M:%S}.{rest // 1_000_000:03}Z"
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a number of things, the noun in its plural where it belongs."""
+    if number == 1:
+        return f"1 {noun}"
+    return f"{number} {noun}es" if noun.endswith("ch") else f"{number} {noun}s"
+
+
+def duration_text(value: timedelta) -> str:
+    """A duration as the flags take it, such as `1h30m`."""
+    rest, parts = value // timedelta(milliseconds=1), []
+    for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
+        number, rest = divmod(rest, length)
+        if number:
+            parts.append(f"{number}{unit}")
+    return "".join(parts) or "0s"
