@@ -140,6 +140,12 @@ ROWS = {
     "/liftbridge.cluster.Cluster/RestoreMessages": operators(
         cluster.RestoreMessagesRequest(stream="s"), "RestoreMessages", status=grpc.StatusCode.ABORTED
     ),
+    "/liftbridge.cluster.Cluster/PlanRestore": operators(
+        cluster.PlanRestoreRequest(stream="s"), "BeginRestore", status=grpc.StatusCode.INVALID_ARGUMENT
+    ),
+    "/liftbridge.cluster.Cluster/RestoreState": operators(
+        cluster.RestoreStateRequest(stream="s"), "RestoreMessages", status=grpc.StatusCode.ABORTED
+    ),
     # The server has no sources, and so no mirrors.
     "/liftbridge.cluster.Cluster/CreateMirror": Row(
         cluster.CreateMirrorRequest(stream="new", source="eu"), "CreateMirror", "eu", status=IMPOSSIBLE
