@@ -86,7 +86,12 @@ def _configuration(directory: Path, nats_url: str) -> Path:
 
 
 class _Log(ServerLog):
-    """What the original prints."""
+    """What the original prints. It has no other way to report that it serves clients."""
+
+    def __init__(self, process: trio.Process) -> None:
+        super().__init__(process)
+        self.serving = trio.Event()
+        self.grpc: tuple[str, int] | None = None
 
     def why_ended(self, status: int) -> str:
         """Return what the error says when the server has ended without being asked to."""

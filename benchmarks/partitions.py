@@ -17,7 +17,6 @@ import argparse
 import gc
 import json
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -38,8 +37,9 @@ from tables import Spent, machine_line, spread, table
 from liftbridge.bench import machine
 from liftbridge.bench._load import process_cpu_ns
 from liftbridge.bench.cpu import CpuMeter
-from liftbridge.bench.server import SERVING, command
+from liftbridge.bench.server import address, command
 from liftbridge.bench.sockets import allow_many, greet
+from liftbridge.launcher import Readiness
 from liftbridge.log import BatchBuilder, Log, LogOptions
 from liftbridge.proto import api_grpc, api_pb2
 
@@ -48,7 +48,7 @@ START_SECONDS = 600.0
 TIMESTAMP = 1_700_000_000_000_000_000
 SEALED_SEGMENTS = 1_000
 FILLED_RECORDS, FILLED_BYTES = 10, 1024
-_NATS = re.compile(r"the embedded NATS server listens on nats://(\S+):(\d+)")
+
 
 Figures = dict[str, float]
 NO_SETTINGS: Mapping[str, object] = MappingProxyType({})
@@ -205,20 +205,18 @@ class Server:
         words = command(directory, "never")
         with (directory / "liftbridge.yaml").open("a") as file:
             file.writelines(f"{key}: {json.dumps(value)}\n" for key, value in settings.items())
+        self._readiness = Readiness()
+        environment |= self._readiness.environment
         self.process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stderr=self._log, env=environment)
-        while True:
+        ready = self._readiness.wait(self.process.poll, START_SECONDS)
+        if ready is None:
+            self.kill()
             text = (directory / "server.log").read_text()
-            serving, nats = SERVING.search(text), _NATS.search(text)
-            if serving and nats:
-                break
-            if self.process.poll() is not None or time.perf_counter() - began > START_SECONDS:
-                self.kill()
-                raise SystemExit(f"the server did not start; its last lines:\n{text[-2000:]}")
-            time.sleep(0.02)
+            raise SystemExit(f"the server did not start; its last lines:\n{text[-2000:]}")
         self.start_seconds = time.perf_counter() - began
         self.start_cpu_seconds = process_cpu_ns(self.process.pid) / 1e9
-        self.grpc = serving[1], int(serving[2])
-        self.nats = nats[1], int(nats[2])
+        self.grpc = ready.host, ready.port
+        self.nats = address(ready.nats[0], 4222)
 
     def idle(self, seconds: float) -> Figures:
         """What the server is and does while nobody does anything with it."""
@@ -241,12 +239,14 @@ class Server:
         self.process.terminate()
         self.process.wait()
         self._log.close()
+        self._readiness.close()
         return time.perf_counter() - began
 
     def kill(self) -> None:
         self.process.kill()
         self.process.wait()
         self._log.close()
+        self._readiness.close()
 
 
 async def create_streams(server: Server, partitions: int) -> None:

@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
-import sys
 import tempfile
 import time
 from collections import deque
@@ -26,6 +24,7 @@ from urllib.parse import urlsplit
 import trio
 
 from liftbridge.bench.errors import BenchError
+from liftbridge.launcher import COMMAND, Readiness
 from liftbridge.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
 from liftbridge.processes import OWN_GROUP
 
@@ -42,9 +41,6 @@ NATS_SETTINGS = {
     "max_pending": MAX_PENDING_BYTES,
     "write_deadline": f"{WRITE_DEADLINE_SECONDS}s",
 }
-
-SERVING = re.compile(r"serving clients on (\S+):(\d+) as server")
-_NATS = re.compile(r"the embedded NATS server listens on (nats://\S+)")
 
 
 @dataclass(frozen=True)
@@ -155,27 +151,27 @@ async def run(
     """
     directory.mkdir(exist_ok=True)
     started = time.monotonic()
+    inherited = {key: value for key, value in os.environ.items() if not key.startswith("LIFTBRIDGE_")}
+    readiness = Readiness()
     process = await trio.lowlevel.open_process(
         command(directory, sync, joins, more),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
-        env={key: value for key, value in os.environ.items() if not key.startswith("LIFTBRIDGE_")},
+        env=inherited | readiness.environment,
         **OWN_GROUP,  # this program handles Ctrl-C: the server ends after its load
     )
     try:
         async with trio.open_nursery() as nursery:
             log = ServerLog(process)
             nursery.start_soon(log.read)
-            with trio.move_on_after(start_seconds):
-                await log.serving.wait()
+            ready = await readiness.wait_async(lambda: None, start_seconds)  # `log.read` reports an exit
             took = time.monotonic() - started
-            if not log.serving.is_set():
+            if ready is None:
                 raise BenchError(f"the server did not start within {start_seconds:.0f} s{log.tail()}")
-            nats = address(joins, 4222) if joins else log.nats
-            assert log.grpc is not None and nats is not None
+            nats = address(ready.nats[0], 4222)
             nats_pid = _nats_pid(directory)
-            server = ServerUnderTest(log.grpc, nats, sync, process.pid, nats_pid, directory)
+            server = ServerUnderTest((ready.host, ready.port), nats, sync, process.pid, nats_pid, directory)
             yield Life(process, log, server, took)
             log.ending = True
             process.terminate()
@@ -187,6 +183,7 @@ async def run(
             # Without effect if it has ended. Otherwise it took too long, or nobody needs its data.
             process.kill()
             await process.wait()
+            readiness.close()
 
 
 def command(
@@ -209,7 +206,7 @@ def command(
         settings |= {"nats.embedded": True, "nats.embedded.config": str(nats)}
     config = directory / "liftbridge.yaml"
     write_settings(config, settings)
-    return [sys.executable, "-m", "liftbridge.cli.main", "--config", str(config)]
+    return [*COMMAND, "--config", str(config)]
 
 
 def write_settings(file: Path, settings: Mapping[str, object]) -> None:
@@ -227,18 +224,14 @@ def _nats_pid(directory: Path) -> int | None:
 
 
 class ServerLog:
-    """Reads the output of a server: its address, and its last lines for error messages.
+    """Reads the output of a server, and keeps its last lines for error messages.
 
     Attributes:
-        serving: set when the server serves clients.
         ending: whether the server was asked to end.
     """
 
     def __init__(self, process: trio.Process) -> None:
-        self.serving = trio.Event()
         self.ending = False
-        self.grpc: tuple[str, int] | None = None
-        self.nats: tuple[str, int] | None = None
         self._process = process
         self._lines: deque[str] = deque(maxlen=LAST_LINES)
 
@@ -267,9 +260,4 @@ class ServerLog:
         return f"the server ended by itself with status {status}"
 
     def look_at(self, line: str) -> None:
-        """Find the address of the server in its output. Other versions use other words."""
-        if found := _NATS.search(line):
-            self.nats = address(found[1], 4222)
-        if found := SERVING.search(line):
-            self.grpc = (found[1], int(found[2]))
-            self.serving.set()
+        """Called for each line, for subclasses."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import json
 import logging
+import math
 import os
 import signal
 import subprocess
@@ -26,13 +27,13 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.app import Addresses
 from liftbridge.broker.config import SECRET_VARIABLES, load
 from liftbridge.broker.datadir.durable_files import make_directory
 from liftbridge.broker.parts import ServerStartError, background
 from liftbridge.cli.dev_servers import console_line, directory, overrides, program, start_console, whose_nats
 from liftbridge.cli.exits import Exit
 from liftbridge.cli.server import run_server, status_of
+from liftbridge.launcher import COMMAND, Readiness
 from liftbridge.nats.embedded import EmbeddedNats
 from liftbridge.obs import logs
 from liftbridge.processes import OWN_GROUP
@@ -49,8 +50,14 @@ class _Member:
     name: str
     file: Path
     process: trio.Process | None = None
+    readiness: Readiness | None = None
     port: int = 0
     up: trio.Event = field(default_factory=trio.Event)
+
+    def close(self) -> None:
+        """Release what belongs to the latest run, which has exited."""
+        if self.readiness is not None:
+            self.readiness.close()
 
 
 def run_cluster(options: argparse.Namespace) -> int:
@@ -90,6 +97,8 @@ async def _run(options: argparse.Namespace) -> None:
                     async with background() as impatient:
                         impatient.start_soon(_kill_at_signal, signals, members)
                         await _stop(members)
+                    for member in members:
+                        member.close()
 
 
 def _member(options: argparse.Namespace, number: int, nats: str) -> _Member:
@@ -108,18 +117,20 @@ async def _keep(member: _Member, environment: dict[str, str], reading: trio.Nurs
     Raises ServerStartError when it does not come up the first time.
     """
     while True:
+        member.close()
+        readiness = member.readiness = Readiness()
         process = member.process = await trio.lowlevel.open_process(
-            [sys.executable, "-m", "liftbridge.cli.main", "dev", "--member", str(member.file)],
+            [*COMMAND, "dev", "--member", str(member.file)],
             stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
-            env=environment,
+            env=environment | readiness.environment,
             **OWN_GROUP,  # Ctrl-C is for this process, which then ends the others
         )
-        assert process.stdout is not None and process.stderr is not None
+        assert process.stderr is not None
         reading.start_soon(_pass_on, member.name, process.stderr)
-        port = await process.stdout.receive_some()
-        if not port:
+        ready = await readiness.wait_async(process.poll, math.inf)
+        if ready is None:
             if await process.wait() == Exit.NOT_TAKEN:
                 _say(f"{member.name} belongs to the cluster no more and is left alone")
                 member.up.set()
@@ -128,7 +139,7 @@ async def _keep(member: _Member, environment: dict[str, str], reading: trio.Nurs
                 _say(f"{member.name} does not come up any more and is left alone")
                 return
             raise ServerStartError(f"{member.name} has not come up; it tells above why")
-        member.port = int(port)
+        member.port = ready.port
         member.up.set()
         await process.wait()
         _say(f"{member.name} has ended and is started again in {AGAIN_SECONDS:.0f} s")
@@ -165,17 +176,14 @@ async def _kill_at_signal(signals: AsyncIterator[int], members: Sequence[_Member
 
 def run_member(file: str) -> int:
     """Run one of the servers, for as long as the process that started it holds the other end of standard
-    input; its port is printed when it serves clients."""
+    input."""
 
     def end_with_it() -> None:
         sys.stdin.read()
         os.kill(os.getpid(), signal.SIGTERM)
 
-    def started(addresses: Addresses) -> None:
-        print(addresses.grpc_port, flush=True)
-
     threading.Thread(target=end_with_it, daemon=True).start()
-    return run_server(lambda: load(file, {}, os.environ), started=started)
+    return run_server(lambda: load(file, {}, os.environ))
 
 
 async def _welcome(members: Sequence[_Member], options: argparse.Namespace, nats: str) -> None:

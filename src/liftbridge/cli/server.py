@@ -29,10 +29,12 @@ from liftbridge.broker.metadata.controller import ControllerStartError
 from liftbridge.broker.metadata.initial_journal import BootstrapError as FoundingError
 from liftbridge.broker.parts import Parts, ServerStartError, background
 from liftbridge.cli.exits import Exit
+from liftbridge.launcher import Ready
 from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
 from liftbridge.obs import logs, notify
 from liftbridge.obs.endpoint import Endpoint
 from liftbridge.printable import printable
+from liftbridge.urls import hide_users
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -89,6 +91,9 @@ def run_server(
             # What is there now stays: it need not be looked through by every full collection.
             gc.collect()
             gc.freeze()
+            if notifier is not None:
+                nats = tuple(map(hide_users, addresses.nats))
+                notifier.announce(Ready(addresses.grpc_host, addresses.grpc_port, nats))
             started(addresses)
 
         async def serve() -> None:

@@ -9,6 +9,7 @@ lines `NAME=value`. This module sends:
   none
 - `EXTEND_TIMEOUT_USEC` while the server starts, because it may have to wait for NATS or for its cluster
 - `STATUS`, the line that `systemctl status` shows
+- the addresses of the server, for programs that start one with `liftbridge/launcher.py`
 
 Invariants:
 - No message delays the event loop. What the socket does not take is sent at the next turn.
@@ -27,6 +28,7 @@ from collections.abc import Callable, MutableMapping
 import trio
 
 from liftbridge.broker.lifecycle import Phase
+from liftbridge.launcher import Ready
 from liftbridge.printable import printable
 
 SOCKET, LIMIT, PROCESS = "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"
@@ -70,6 +72,10 @@ class Notifier:
             self._send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         elif phase is Phase.STOPPING:
             self._send("STOPPING=1", "STATUS=stopping")
+
+    def announce(self, ready: Ready) -> None:
+        """Report where the server accepts requests."""
+        self._send(ready.encode())
 
     async def run(self) -> None:
         """Send signs of life from the event loop, until cancelled."""

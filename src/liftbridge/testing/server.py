@@ -12,24 +12,19 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
-import sys
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from liftbridge.launcher import COMMAND, Readiness
 from liftbridge.processes import OWN_GROUP, guarded
 
 _START_SECONDS = 60.0
 _STOP_SECONDS = 10.0
-_POLL_SECONDS = 0.005
-_SERVING = re.compile(r"serving clients on (\S+) as server")
-_NATS = re.compile(r"the embedded NATS server listens on (nats://\S+)")
 _CONFIG = {
     "listen": "127.0.0.1:0",
     "clustering.raft.bootstrap.seed": True,
@@ -62,6 +57,7 @@ class Server:
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Server:
+        self._readiness = Readiness()
         try:
             self._start()
         except BaseException:
@@ -80,6 +76,7 @@ class Server:
 
     def _start(self) -> None:
         log = self._directory / "server.log"
+        inherited = {name: text for name, text in os.environ.items() if not name.startswith(_WITHHELD)}
         with log.open("wb") as output:
             self._process = subprocess.Popen(
                 guarded(self._command()),
@@ -87,22 +84,16 @@ class Server:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 bufsize=0,
-                env={name: text for name, text in os.environ.items() if not name.startswith(_WITHHELD)},
+                env=inherited | self._readiness.environment,
                 **OWN_GROUP,
             )
         # Tests use it next. Loading it takes a good part of the time that the server needs to start.
         import_module("liftbridge.testing.fixture")
-        deadline = time.monotonic() + _START_SECONDS
-        while True:
-            ended = self._process.poll() is not None
+        ready = self._readiness.wait(self._process.poll, _START_SECONDS)
+        if ready is None:
             said = log.read_text(errors="replace")
-            serving, nats = _SERVING.search(said), _NATS.search(said)
-            if serving and nats:
-                self.address, self.nats_url = serving[1], nats[1]
-                return
-            if ended or time.monotonic() > deadline:
-                raise RuntimeError(f"the Liftbridge server for tests does not start; it said:\n{said}")
-            time.sleep(_POLL_SECONDS)
+            raise RuntimeError(f"the Liftbridge server for tests does not start; it said:\n{said}")
+        self.address, self.nats_url = f"{ready.host}:{ready.port}", ready.nats[0]
 
     def _command(self) -> list[str]:
         nats = self._directory / "nats.conf"
@@ -110,7 +101,7 @@ class Server:
         file = self._directory / "liftbridge.yaml"
         file.write_text(json.dumps({"nats.embedded.config": str(nats), **self._config}))  # JSON is YAML
         data = str(self._directory / "data")
-        return [sys.executable, "-m", "liftbridge.cli.main", "--config", str(file), "--data-dir", data]
+        return [*COMMAND, "--config", str(file), "--data-dir", data]
 
     def _stop(self) -> None:
         if self._process is not None:
@@ -123,4 +114,5 @@ class Server:
             assert self._process.stdin is not None
             with suppress(BrokenPipeError), self._process.stdin as guard:
                 guard.write(b"ended\n")  # or the guard would kill whoever has the process id next
+        self._readiness.close()
         shutil.rmtree(self._directory, ignore_errors=True)
