@@ -308,9 +308,7 @@ class Compaction:
         """
         group: list[_Measured] = []
         for each in measured:
-            settled = not each.readable or (
-                not each.removed and 2 * each.bytes >= self.options.segment_max_bytes
-            )
+            settled = not each.readable or (not each.removed and 2 * each.bytes >= self.options.segment_bytes)
             if group and (settled or not self._fits(group, each)):
                 yield from self._worthwhile(group)
                 group = []
@@ -321,7 +319,7 @@ class Compaction:
     def _fits(self, group: Sequence[_Measured], more: _Measured) -> bool:
         size = sum(each.bytes for each in group) + more.bytes
         width = more.sealed.next_offset - group[0].sealed.base_offset
-        return size <= self.options.segment_max_bytes and width <= _MAX_RANGE
+        return size <= self.options.segment_bytes and width <= _MAX_RANGE
 
     def _worthwhile(self, group: Sequence[_Measured]) -> Iterator[Sequence[_Measured]]:
         if len(group) > 1 or (group and group[0].removed):

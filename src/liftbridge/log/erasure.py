@@ -90,7 +90,7 @@ def sealed_early(log: LogState, segments: Segments) -> int:
     for sealed in reversed(segments.sealed):
         size += sealed.size
         has_erased = bisect_left(erased, sealed.base_offset) < bisect_left(erased, sealed.next_offset)
-        if not has_erased or size > log.options.segment_max_bytes:
+        if not has_erased or size > log.options.segment_bytes:
             break
         count += 1
     return count

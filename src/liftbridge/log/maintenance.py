@@ -1,10 +1,10 @@
 """Changes what a log already has: retention, truncation, compaction, erasure and repair.
 
-Retention removes whole segments, the oldest first, and never the active one. The limits apply in the order
-age, messages, bytes. The age limit removes the leading segments whose last record is too old. For messages
-and bytes, the total counts back from the newest segment. The first segment that exceeds the limit is removed
-with all older ones. So at most the limit remains, or only the active segment. Leading segments with expired
-records only are removed, too. A segment that an erasure has sealed early still counts as active.
+Retention removes whole segments, the oldest first, and never the active one. The age limit removes the
+leading segments whose last record is too old. For messages and bytes, the total counts back from the newest
+segment. The first segment that exceeds a limit is removed with all older ones, or shortened if it is
+oversized (`size_limits.py`). So at most the limit remains, or only a small active segment. Leading segments
+with expired records only are removed, too. A segment that an erasure has sealed early still counts as active.
 
 Two facts give a minimum age for the records of a segment: its last timestamp, and the creation of the
 segments after it. The second one counts if the clock was fast, because the timestamp is meaningless then. If
@@ -22,12 +22,19 @@ Tests: tests/log/test_log_retention.py, tests/log/test_log_epochs.py.
 
 from __future__ import annotations
 
+import errno
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from liftbridge._log import ATTRIBUTE_EXPIRY, CLOCK_TOLERANCE_NS, SEGMENT_HEADER_BYTES, Segment
+from liftbridge._log import (
+    ATTRIBUTE_EXPIRY,
+    CLOCK_TOLERANCE_NS,
+    SEGMENT_HEADER_BYTES,
+    CorruptBatchError,
+    Segment,
+)
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction import Compacted, Compaction
 from liftbridge.log.erasure import Erased, erase_records, sealed_early
@@ -38,6 +45,16 @@ from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import Damage
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import SealedSegment, open_segments
+from liftbridge.log.size_limits import (
+    amounts,
+    copy_end,
+    count_excess,
+    exceeds,
+    first_to_keep,
+    is_oversized,
+    total,
+)
+from liftbridge.log.start_note import note_start, read_start
 from liftbridge.log.state import LogState, Segments
 from liftbridge.log.throttle import Throttle
 from liftbridge.log.truncation import Truncation, begin_anew
@@ -65,13 +82,21 @@ class LogMaintenance:
     def needs_retention(self, now_ns: int) -> bool:
         """Return whether `retain` may have something to do at a time (ns). Does not block."""
         segments = self._state.segments
-        pending = segments.sealed or self._writer.unsynced or self._removed
+        pending = segments.sealed or self._writer.unsynced or self._removed or self._active_exceeds_limits()
         return bool(pending) or segments.active.is_old(now_ns, self._state.options.segment_max_age_ns)
+
+    def exceeds_limits(self) -> bool:
+        """Return whether the limits by bytes or messages would remove something. Does not block."""
+        return bool(count_excess(self._state.options, self._state.segments)) or self._active_exceeds_limits()
+
+    def _active_exceeds_limits(self) -> bool:
+        options, active = self._state.options, self._state.segments.active
+        return exceeds(options, *amounts(active)) and is_oversized(options, active)
 
     def retain(self, now_ns: int, limit_offset: int) -> int:
         """Remove the segments that exceed the limits of retention, and return how many.
 
-        If the active segment is too old, it is sealed. So the records of an idle log expire, too.
+        If the active segment is too old or too large, it is sealed. So an idle log shrinks, too.
 
         Arguments:
             now_ns: the time, ns since the epoch.
@@ -84,15 +109,24 @@ class LogMaintenance:
         with self._lock:
             with state.lock:
                 state.check_usable()
-                if state.segments.active.is_old(now_ns, state.options.segment_max_age_ns):
+                is_old = state.segments.active.is_old(now_ns, state.options.segment_max_age_ns)
+                if is_old or self._active_exceeds_limits():
                     self._writer.roll(now_ns)
             self._writer.sync_sealed()
-            return self._remove(self._count_excess(now_ns), limit_offset)
+            return self._remove_before(min(self._retained_start(now_ns), limit_offset))
 
     def ends_before(self, offset: int) -> bool:
+        """Return whether `drop_before` may have something to do. Does not block."""
         segments = self._state.segments
-        oldest = segments.sealed[0] if segments.sealed else segments.active
-        return bool(self._removed) or oldest.base_offset < oldest.next_offset <= offset
+        return bool(self._removed) or self._yields_to(
+            segments.sealed[0] if segments.sealed else segments.active, offset
+        )
+
+    def _yields_to(self, segment: Segment | SealedSegment, offset: int) -> bool:
+        """Whether a segment is removed or shortened if the log is to begin at an offset."""
+        if segment.base_offset >= min(segment.next_offset, offset):
+            return False
+        return segment.next_offset <= offset or is_oversized(self._state.options, segment)
 
     def drop_before(self, offset: int) -> int:
         """Remove the segments that end at or before an offset, and return how many.
@@ -104,13 +138,14 @@ class LogMaintenance:
             with state.lock:
                 state.check_usable()
                 active = state.segments.active
-                if active.count and active.next_offset <= offset:
+                if active.count and self._yields_to(active, offset):
                     self._writer.roll(time.time_ns())
             self._writer.sync_sealed()
-            return self._remove(len(state.segments.sealed), offset)
+            return self._remove_before(offset)
 
-    def _remove(self, count: int, limit_offset: int) -> int:
-        """Remove up to `count` leading segments that end at or before an offset, and return how many."""
+    def _remove_before(self, offset: int) -> int:
+        """Remove the segments that end at or before an offset, and return how many. If the next one is
+        oversized, it is shortened."""
         state = self._state
         with state.lock:
             state.check_usable()
@@ -118,12 +153,45 @@ class LogMaintenance:
             # The new start of the log must be on disk before the segments in front of it are deleted.
             unsynced = self._writer.unsynced
             durable = unsynced[0][0].base_offset if unsynced else state.segments.active.base_offset
-            while count and sealed[count - 1].next_offset > min(limit_offset, durable):
-                count -= 1
+            count = sum(each.next_offset <= min(offset, durable) for each in sealed)
             self._removed += sealed[:count]
             state.segments = Segments(sealed[count:], state.segments.active)
         self._delete_removed()
+        first = sealed[count] if count < len(sealed) else None
+        if first is not None and offset < first.next_offset <= durable and self._yields_to(first, offset):
+            self._shorten(first, offset)
         return count
+
+    def _shorten(self, sealed: SealedSegment, offset: int) -> None:
+        """Replace the first segment by its batches from that with an offset on. A damaged one stays."""
+        state, old = self._state, open_segments.get(sealed)
+        try:
+            position, start = old.boundary(offset)
+        except CorruptBatchError:
+            return
+        if old.holes or start <= sealed.base_offset:
+            return
+        cleaned, new = copy_end(state, old, position, start)
+        with self._writer.sync_lock:
+            state.check_usable()
+            self._writer.noted_start = None
+            note_start(state.directory, start)
+            if read_start(state.directory) != start:  # a start would then find two files with these offsets
+                cleaned.unlink()
+                raise OSError(errno.EIO, "the start of the log cannot be stored", str(state.directory))
+            self._writer.noted_start = start
+            try:
+                cleaned.rename(new.path)
+                sync_directory(state.directory)
+            except OSError as error:
+                state.failed = error  # only recovery can tell which file begins the log
+                state.check_usable()
+            with state.lock:
+                rest = state.segments.sealed[1:]
+                state.segments = Segments((SealedSegment.of(new, state.codecs), *rest), state.segments.active)
+        state.try_write_index(new)
+        self._removed.append(sealed)
+        self._delete_removed()
 
     def _delete_removed(self) -> None:
         """Delete the files of removed segments, the oldest first, so that a crash leaves no gap."""
@@ -139,21 +207,24 @@ class LogMaintenance:
             finally:
                 del self._removed[:deleted]
 
-    def _count_excess(self, now_ns: int) -> int:
-        """Return how many leading segments to remove at a time (ns). Blocks. Raises OSError, LogError."""
+    def _retained_start(self, now_ns: int) -> int:
+        """Return the offset at which the log should begin at a time (ns). Blocks. Raises OSError,
+        LogError."""
         segments, options = self._state.segments, self._state.options
-        sealed, active = segments.sealed, segments.active
-        count = old = 0
+        sealed = segments.sealed
+        count = self._count_expired(sealed, now_ns)
         if options.retention_max_age_ns:
-            count = old = self._count_old(segments, now_ns - options.retention_max_age_ns)
-        if options.retention_max_messages:
-            records = [each.summary.count for each in sealed[count:]]
-            count += _count_beyond(records, active.count, options.retention_max_messages)
-        if options.retention_max_bytes:
-            sizes = [each.size for each in sealed[count:]]
-            count += _count_beyond(sizes, active.end - SEGMENT_HEADER_BYTES, options.retention_max_bytes)
-        count = min(count, len(sealed) - sealed_early(self._state, segments))
-        return max(count, old, self._count_expired(sealed, now_ns))
+            count = max(count, self._count_old(segments, now_ns - options.retention_max_age_ns))
+        excess = count_excess(options, segments)
+        if excess > count and is_oversized(options, last := sealed[excess - 1]):
+            later: list[Segment | SealedSegment] = [*sealed[excess:], segments.active]
+            try:
+                return first_to_keep(options, open_segments.get(last), later)
+            except (CorruptBatchError, FileNotFoundError):
+                # It stays for a repair until the later segments fill the limit.
+                excess -= not exceeds(options, *total(later))
+        count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
+        return sealed[count - 1].next_offset if count else segments.start
 
     def _count_old(self, segments: Segments, oldest: int) -> int:
         corrected = machine_clock.corrected
@@ -392,12 +463,3 @@ class LogMaintenance:
             if not each.holes:
                 state.try_write_index(each)
         return sealed[0]
-
-
-def _count_beyond(amounts: Sequence[int], total: int, limit: int) -> int:
-    """Return how many leading amounts to remove, so that the others and `total` do not exceed the limit."""
-    for kept in range(len(amounts)):
-        total += amounts[len(amounts) - 1 - kept]
-        if total > limit:
-            return len(amounts) - kept
-    return 0

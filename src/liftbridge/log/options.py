@@ -6,6 +6,8 @@ Tests: tests/log/test_log_retention.py.
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from functools import cached_property
+from math import ceil, inf
 
 from liftbridge.log.batch_codec import COMPRESSIONS
 
@@ -13,13 +15,19 @@ MAX_SEGMENT_BYTES = (1 << 31) - 1  # positions in a segment must fit 32 bits, th
 
 MIN_COMPACT_MEMORY_BYTES = 1024
 
+# Retention removes whole segments, so a limit by bytes or messages is spread over this many of them.
+SEGMENTS_PER_LIMIT = 4
+# A limit does not end a segment below this size, because each new one costs several syncs.
+MIN_LIMITED_SEGMENT_BYTES = 1 << 20
+
 
 @dataclass(frozen=True)
 class LogOptions:
     """The options of one log. Zero means no limit, or off.
 
     Arguments:
-        segment_max_bytes: bytes of batches in a segment. A larger batch gets its own segment.
+        segment_max_bytes: bytes of batches in a segment. A larger batch gets its own segment. The limits by
+            bytes and messages may end it earlier (`segment_bytes`, `segment_messages`).
         segment_max_age_ns: a segment is sealed when its first record has this age.
         retention_max_bytes: bytes of batches in the log, with the active segment.
         retention_max_messages: messages in the log, with the active segment.
@@ -59,6 +67,19 @@ class LogOptions:
     compact_memory_bytes: int = 128 << 20
     dedup_window_ns: int = 0
     dedup_max_bytes: int = 256 << 20
+
+    @cached_property
+    def segment_bytes(self) -> int:
+        """The size at which a segment ends."""
+        if not self.retention_max_bytes:
+            return self.segment_max_bytes
+        share = max(self.retention_max_bytes // SEGMENTS_PER_LIMIT, MIN_LIMITED_SEGMENT_BYTES)
+        return min(self.segment_max_bytes, share)
+
+    @cached_property
+    def segment_messages(self) -> float:
+        """The number of messages from which a segment ends at `MIN_LIMITED_SEGMENT_BYTES` already."""
+        return ceil(self.retention_max_messages / SEGMENTS_PER_LIMIT) or inf
 
     def __post_init__(self) -> None:
         if not 1 <= self.segment_max_bytes <= MAX_SEGMENT_BYTES:

@@ -34,6 +34,7 @@ class Cleaned:
         self.log = log
         self.state = State.OFFLINE if log is None else State.LEADING
         self.leader_start = 0
+        self.leading = None
         self.model = SimpleNamespace(purged=0)
         self.turns = 0
         self.failures = []

@@ -7,7 +7,10 @@ Otherwise all partitions of a server that has just started would be due together
 The leader decides about retention, so only its clock counts. Followers remove what lies before the start of
 the leader's log. Each replica is compacted separately.
 
-A partition is due at once when its settings have changed, or its first messages were purged.
+A partition is due at once when its settings have changed, or its first messages were purged. Under a limit by
+bytes or messages it is also due whenever a segment is full, because a disk can fill long before the interval
+ends. While such a log exceeds its limit, it is checked again with a backoff: its messages may not be
+committed yet, and a follower has to wait for its leader. Very small logs just wait for the interval.
 
 When a partition is due, its old segments are removed first, which is fast. If its stream is compacted, the
 partition then joins a queue for compaction, which may take minutes. Removal and compaction have separate
@@ -42,11 +45,15 @@ import trio
 
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.log import CleaningStoppedError, LogClosedError, LogError, Throttle
+from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 
 _CLEANED = (State.LEADING, State.FOLLOWING)
 STEPS = 100
 """The number of steps in an interval. Partitions that are due in the same step are checked together, because
 waking up costs more than a check."""
+FIRST_RETRY_DELAY = 0.25
+LOG_INTERVAL = 60.0
+"""Removals are logged at most this often: a busy log with a size limit loses many segments a second."""
 
 
 @dataclass(eq=False)
@@ -59,6 +66,8 @@ class _Entry:
     unfinished: bool = False  # the last compaction has left keys
     due: _Due | None = None  # where it is in the heap; None while it is at work or waits for compaction
     hastened: bool = False  # the next job is due at the end of the present one
+    retry_delay: float = FIRST_RETRY_DELAY  # until the next check of a log that exceeds its limits
+    quiet_until: float = -inf  # removals are not logged before this time
 
 
 @dataclass(order=True)
@@ -109,13 +118,19 @@ class Cleaner:
         """Clean a partition from now on, in the interval `cleaner_interval` of its settings."""
         assert partition not in self._entries, f"{partition} is registered already"
         entry = self._entries[partition] = _Entry(partition)
+        partition.data.on_segment_full = partial(self._on_segment_full, partition)
         self._schedule(entry, random.random() * _interval(partition))  # noqa: S311  # spreads load, no secret
+
+    def _on_segment_full(self, partition: Partition) -> None:
+        if _is_watched(partition):
+            self.hasten(partition)
 
     def hasten(self, partition: Partition) -> None:
         """Clean a registered partition as soon as possible."""
         entry = self._entries.get(partition)
         if entry is None or entry.discarded:
             return
+        entry.retry_delay = FIRST_RETRY_DELAY
         if entry.due is None:
             entry.hastened = True
         else:
@@ -127,6 +142,7 @@ class Cleaner:
         entry = self._entries.get(partition)
         if entry is not None:
             entry.discarded = True
+            partition.data.on_segment_full = None
             if entry.idle is None:
                 self._forget(entry)
 
@@ -166,11 +182,20 @@ class Cleaner:
         self._scope.cancel()
 
     def _schedule(self, entry: _Entry, delay: float) -> None:
+        partition = entry.partition
         if entry.hastened:
             entry.hastened = False
             self._push(entry, trio.current_time())
             return
-        step = _interval(entry.partition) / STEPS
+        if (
+            entry.retry_delay < delay
+            and _is_watched(partition)
+            and partition.data.log.maintenance.exceeds_limits()
+        ):
+            self._push(entry, trio.current_time() + entry.retry_delay)
+            entry.retry_delay *= 2
+            return
+        step = _interval(partition) / STEPS
         self._push(entry, ceil((trio.current_time() + delay) / step) * step)
 
     def _push(self, entry: _Entry, time: float) -> None:
@@ -200,7 +225,7 @@ class Cleaner:
             entry = await self._next_due()
             partition = entry.partition
             with self._at_work(entry):
-                await self._retain(partition)
+                await self._retain(entry)
                 partition.data.shrink_buffers()
             if entry.discarded:
                 continue
@@ -223,7 +248,8 @@ class Cleaner:
             with trio.CancelScope(deadline=due):
                 await self._wake.wait()
 
-    async def _retain(self, partition: Partition) -> None:
+    async def _retain(self, entry: _Entry) -> None:
+        partition = entry.partition
         if partition.state not in _CLEANED:
             return
         log, committed = partition.data.log.maintenance, partition.data.high_watermark + 1
@@ -249,8 +275,11 @@ class Cleaner:
         except OSError as error:
             self._logger.error("%s: retention failed and will be repeated: %s", partition, error)  # noqa: TRY400
         else:
-            if removed:
+            if removed and trio.current_time() >= entry.quiet_until:
+                entry.quiet_until = trio.current_time() + min(_interval(partition), LOG_INTERVAL)
                 self._logger.info("%s: retention removed %d segments", partition, removed)
+            if partition.leading is not None and partition.leading.followers is not None:
+                partition.leading.followers.offer()  # without new messages, nothing else sends the new start
 
     # -- compaction --------------------------------------------------------------------------------------
 
@@ -319,6 +348,15 @@ class Cleaner:
                 )
             return done.unfinished
         return False
+
+
+def _is_watched(partition: Partition) -> bool:
+    """Whether a log has a limit by bytes or messages, and is too large to wait for the interval."""
+    options = partition.settings.log
+    limited = options.retention_max_bytes or options.retention_max_messages
+    return (
+        bool(limited) and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES
+    )
 
 
 def _interval(partition: Partition) -> float:

@@ -105,6 +105,7 @@ class ReplicaLog:
             messages are removed or changed.
         sync_times, commit_times: when offsets were synced here, and committed here as the leader.
         erasures_before: so many erasures were complete on all replicas when this log was empty.
+        on_segment_full: called when an append begins a new segment. The cleaner sets it.
         outdated: whether the log may have erased messages that the metadata does not name (`eraser.py`).
     """
 
@@ -121,6 +122,7 @@ class ReplicaLog:
         "high_watermark",
         "log_version",
         "model",
+        "on_segment_full",
         "outdated",
         "problems",
         "received",
@@ -171,6 +173,7 @@ class ReplicaLog:
         self.sync_times, self.commit_times = Timeline(), Timeline()
         self.erasures_before = 0
         self.outdated = False
+        self.on_segment_full: Callable[[], None] | None = None
         self.waiters = waiters
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
@@ -257,8 +260,13 @@ class ReplicaLog:
                 power_lost=power_lost,
             )
         )
+        self._log.writer.on_segment_full = self._segment_full
         self.sync_times.continue_at(self._log.next_offset)
         self.hide_erased()
+
+    def _segment_full(self) -> None:
+        if self.on_segment_full is not None:
+            self.on_segment_full()
 
     def hide_erased(self) -> None:
         """Deliver none of the messages that the metadata names as erased. `eraser.py` removes their bytes."""

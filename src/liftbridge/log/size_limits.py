@@ -1,0 +1,122 @@
+"""The retention limits by bytes and by messages: which segments exceed them, and how to shorten a large one.
+
+Retention normally removes whole segments, and a segment ends at a quarter of a limit (`LogOptions`). But a
+segment that was written before the limit was set, or under a very small limit, may hold most of what the log
+should keep. Such a segment is oversized. It is not removed as a whole: its newest batches are copied to a new
+segment, which then begins the log.
+
+The copy is written as a `.cleaned` file, which a start deletes. Then the new start of the log is noted, and
+only after that does the copy get its name. A start that finds both files deletes the old one, as after any
+interrupted retention (`start_note.py`).
+
+Invariant: the copy has the same bytes and the same data key, and is verified before the old segment goes.
+
+Tests: tests/log/test_log_size_limits.py.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from bisect import bisect_left
+from collections.abc import Sequence
+from contextlib import suppress
+from math import ceil
+from pathlib import Path
+
+from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
+from liftbridge.log.files import FILE_MODE, segment_path, sync_data, write_all
+from liftbridge.log.options import SEGMENTS_PER_LIMIT, LogOptions
+from liftbridge.log.segment_swap import cleaned_path
+from liftbridge.log.segments import SealedSegment, key_slots, pieces
+from liftbridge.log.state import LogState, Segments
+
+# A segment up to this size is not worth shortening.
+SMALL_SEGMENT_BYTES = 64 << 10
+# Shortening leaves this share of a limit, as the removal of a normal segment does. Otherwise every further
+# message would cause another copy.
+_KEPT = 1 - 1 / SEGMENTS_PER_LIMIT
+
+
+def amounts(segment: Segment | SealedSegment) -> tuple[int, int]:
+    """Return the bytes of batches and the number of messages in a segment."""
+    if isinstance(segment, SealedSegment):
+        return segment.size, segment.summary.count
+    return segment.end - SEGMENT_HEADER_BYTES, segment.count
+
+
+def total(segments: Sequence[Segment | SealedSegment]) -> tuple[int, int]:
+    """Return the sums of the `amounts` of segments."""
+    found = [amounts(each) for each in segments]
+    return sum(size for size, _ in found), sum(count for _, count in found)
+
+
+def exceeds(options: LogOptions, size: int, count: int) -> bool:
+    """Whether so many bytes or so many messages are more than a log may keep."""
+    return 0 < options.retention_max_bytes < size or 0 < options.retention_max_messages < count
+
+
+def is_oversized(options: LogOptions, segment: Segment | SealedSegment) -> bool:
+    """Whether a segment holds more than half of a limit."""
+    size, count = amounts(segment)
+    return size > SMALL_SEGMENT_BYTES and exceeds(options, 2 * size, 2 * count)
+
+
+def count_excess(options: LogOptions, segments: Segments) -> int:
+    """Return how many leading sealed segments do not fit into the limits together with the later ones."""
+    if not (options.retention_max_bytes or options.retention_max_messages):
+        return 0
+    size, count = amounts(segments.active)
+    for number in range(len(segments.sealed), 0, -1):
+        size += segments.sealed[number - 1].size
+        count += segments.sealed[number - 1].summary.count
+        if exceeds(options, size, count):
+            return number
+    return 0
+
+
+def first_to_keep(options: LogOptions, segment: Segment, later: Sequence[Segment | SealedSegment]) -> int:
+    """Return the offset from which a segment fits into the limits with the later ones; its end if nothing
+    does. The last message of a log always stays. Blocks. Raises CorruptBatchError, OSError."""
+    later_size, later_count = total(later)
+    offsets = range(segment.base_offset, segment.next_offset)
+    first = offsets.start
+    if options.retention_max_bytes:
+        position = segment.end - (options.retention_max_bytes * _KEPT - later_size)
+        first += bisect_left(offsets, position, key=lambda offset: segment.boundary(offset)[0])
+    if options.retention_max_messages:
+        # Compaction leaves fewer messages than offsets.
+        share = (options.retention_max_messages * _KEPT - later_count) / max(segment.count, 1)
+        first = max(first, offsets.stop - ceil(share * len(offsets)))
+    return min(first, offsets.stop if later_count else offsets.stop - 1)
+
+
+def copy_end(log: LogState, old: Segment, position: int, base_offset: int) -> tuple[Path, Segment]:
+    """Copy the batches of a segment from a position on, which is that of `base_offset`. Blocks.
+
+    Returns the synced `.cleaned` file, and its segment with the final path. Raises OSError, and leaves no
+    file then.
+    """
+    path = segment_path(log.directory, base_offset)
+    cleaned = cleaned_path(path)
+    fd = os.open(cleaned, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
+    new = Segment(fd, path, base_offset, end_offset=old.end_offset, codec=old.codec)
+    new.created = old.created
+    try:
+        write_all(fd, log.header(base_offset, old.created, old.end_offset).encode(key_slots(old)), 0)
+        end = SEGMENT_HEADER_BYTES
+        for piece in pieces(old, position, old.end):
+            write_all(fd, piece, end)
+            end += len(piece)
+        _verify(new, end, cleaned)
+        sync_data(fd)
+    except BaseException:
+        with suppress(OSError):
+            cleaned.unlink()
+        raise
+    return cleaned, new
+
+
+def _verify(new: Segment, end: int, path: Path) -> None:
+    if (reason := new.scan(end)) or new.end != end:
+        raise OSError(errno.EIO, f"it does not read back as it was written ({reason or new})", str(path))

@@ -1,0 +1,154 @@
+"""Limits by bytes and messages bound the files of a log, and leave its newest messages."""
+
+import errno
+import os
+import shutil
+from functools import partial
+
+import pytest
+from log_helpers import STREAM, numbered, numbers, open_log, read_all, segments
+
+from liftbridge.log import Keyring, Log, LogOptions, Throttle, maintenance, size_limits
+from liftbridge.log.encryption_keys import MasterKey
+from liftbridge.log.inspect import LogInspector
+from liftbridge.log.inspection_results import Finding
+
+MESSAGE = 10_000
+LIMITS = [{"retention_max_bytes": 600 * MESSAGE}, {"retention_max_messages": 600}]
+SMALL_LIMITS = [{"retention_max_bytes": 40 * MESSAGE}, {"retention_max_messages": 40}]
+
+
+def fill(log, count, *, retain=False):
+    for _ in range(count // 2):
+        log.writer.append(numbered(log.next_offset, 2, MESSAGE))
+        if retain:
+            log.maintenance.retain(0, log.next_offset)
+
+
+def kept(log) -> int:
+    """The number of messages, after checking that they are the newest."""
+    assert numbers(read_all(log)) == list(range(log.start_offset, log.next_offset))
+    return log.next_offset - log.start_offset
+
+
+def on_disk(directory) -> int:
+    return sum(path.stat().st_size for path in directory.iterdir())
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_limit_is_spread_over_segments(tmp_path, unsynced, limit):
+    log = open_log(tmp_path, **limit)
+    filled = []
+    log.writer.on_segment_full = lambda: filled.append(log.next_offset)
+    fill(log, 2000, retain=True)
+    assert len(filled) == 13
+    assert 440 <= kept(log) <= 600
+    assert on_disk(tmp_path) < 650 * MESSAGE
+    log.close()
+
+
+@pytest.mark.parametrize("limit", SMALL_LIMITS)
+def test_limit_below_the_smallest_segment_keeps_the_newest_messages(tmp_path, unsynced, limit):
+    log = open_log(tmp_path, **limit)
+    fill(log, 40)
+    for _ in range(100):
+        fill(log, 2, retain=True)
+        assert 20 <= log.next_offset - log.start_offset <= 40
+    kept(log)
+    log.close()
+
+
+@pytest.mark.parametrize("limit", [*SMALL_LIMITS, {"retention_max_bytes": 1}, {"retention_max_messages": 1}])
+def test_new_limit_shortens_the_active_segment(tmp_path, unsynced, limit):
+    log = open_log(tmp_path)
+    fill(log, 500)
+    log.configure(LogOptions(**limit))
+    assert log.maintenance.exceeds_limits()
+    assert log.maintenance.needs_retention(0)
+    log.maintenance.retain(0, 100)
+    assert log.start_offset == 100, "what is not committed stays"
+    log.maintenance.retain(0, 500)
+    count = kept(log)
+    assert 28 <= count <= 30 if limit in SMALL_LIMITS else count == 2
+    assert on_disk(tmp_path) < 40 * MESSAGE
+    log.close()
+    log = open_log(tmp_path, **limit)
+    fill(log, 2)
+    assert (kept(log), log.damage) == (count + 2, ())
+    log.close()
+
+
+def test_follower_shortens_its_segment_to_the_start_of_the_leader(tmp_path, unsynced):
+    log = open_log(tmp_path)
+    fill(log, 100)
+    assert not log.maintenance.ends_before(71)
+    log.configure(LogOptions(retention_max_messages=40))
+    assert log.maintenance.ends_before(71)
+    log.maintenance.drop_before(71)
+    assert kept(log) == 30
+    log.close()
+
+
+def test_crash_at_any_step_of_shortening_leaves_a_whole_log(tmp_path, unsynced, monkeypatch):
+    directory, copies = tmp_path / "log", []
+    log = open_log(directory, retention_max_messages=40)
+    fill(log, 100)
+
+    def copying(function):
+        def call(*arguments):
+            copies.append(shutil.copytree(directory, tmp_path / str(len(copies))))
+            return function(*arguments)
+
+        return call
+
+    for name in "note_start", "read_start", "sync_directory":
+        monkeypatch.setattr(maintenance, name, copying(getattr(maintenance, name)))
+    log.maintenance.retain(0, 100)
+    log.close()
+    starts = []
+    for copy in copies:
+        log = open_log(copy)
+        assert (log.next_offset, log.damage) == (100, ())
+        starts.append(100 - kept(log))
+        log.close()
+    assert starts == [0, 0, 70]
+
+
+def test_shortening_on_a_full_disk_loses_nothing(tmp_path, unsynced, monkeypatch):
+    def full(*arguments):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    log = open_log(tmp_path, retention_max_messages=40)
+    fill(log, 100)
+    with monkeypatch.context() as patch:
+        patch.setattr(size_limits, "write_all", full)
+        with pytest.raises(OSError, match="No space"):
+            log.maintenance.retain(0, 100)
+    assert (kept(log), list(tmp_path.glob("*.cleaned"))) == (100, [])
+    log.maintenance.retain(0, 100)
+    assert (kept(log), len(segments(tmp_path))) == (30, 2)
+    log.close()
+
+
+@pytest.mark.parametrize("erased", [False, True])
+def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, unsynced, erased):
+    options = LogOptions(encryption=True, retention_max_messages=40)
+    keyring = Keyring(MasterKey.of(b"sixteen bytes ok", "key"))
+    reopen = partial(Log.open, tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring)
+    log = reopen()
+    for first in range(0, 100, 2):
+        if first % 20 == 0:
+            log.writer.begin_epoch(first + 1)
+        log.writer.append(numbered(first, 2, MESSAGE), log.last_epoch)
+    if erased:
+        log.maintenance.erase([90, 91], Throttle(0))
+    log.maintenance.retain(0, 100)
+    log.writer.append(numbered(100, 2), log.last_epoch)
+    log.close()
+    assert not [each for each in LogInspector(tmp_path).items() if isinstance(each, Finding)]
+    log = reopen()
+    start = log.start_offset
+    assert start in (68, 70)
+    assert numbers(read_all(log)) == [n for n in range(start, 102) if not (erased and n in (90, 91))]
+    assert (log.epochs, log.damage) == (((61, start), (81, 80)), ())
+    log.close()
