@@ -57,12 +57,10 @@ def hindrance(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
 def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
     """Return which streams have more replicas than the other brokers can take, and the remedy; or ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
-    places = {each.id for each in members if each.serves} - {broker}
-    going = {each.id for each in brokers.by_id.values() if each.removing} | {broker}
+    # A server proposes such a removal only when the level is in effect (`needs_shrinking_level`).
     upgraded = all(each.feature_level >= SHRINKING_LEVEL for each in members if each.id != broker)
     crowded: dict[str, tuple[Partition, int]] = {}
-    for stream, partition in _held(broker, streams):
-        possible = len(places.union(partition.target) - going)
+    for stream, partition, possible in _with_places(broker, streams, brokers):
         least = len(partition.target)
         if stream.name in RESERVED_NAMES:
             least = min(least, 1 if upgraded else max(1, stream.guarantees.min_isr))
@@ -74,7 +72,7 @@ def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: Brokers) ->
     others = f" (also for {_named(list(crowded)[1:])})" if len(crowded) > 1 else ""
     remedies = ["start another server"]
     for each in members:
-        if each.id not in going and not each.serves:
+        if each.id != broker and not each.removing and not each.serves:
             ended = f"run `liftbridge cluster drain {each.id} --end`"
             remedies.append(ended if each.drained else f"start {each.id}")
     if possible and name in RESERVED_NAMES:
@@ -85,6 +83,25 @@ def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: Brokers) ->
         f"partition {partition.id} of stream {name!r} has {len(partition.target)} replicas, and without it "
         f"there are too few brokers for them{others}; {', or '.join(remedies)}"
     )
+
+
+def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: Brokers) -> bool:
+    """Whether only releases from `SHRINKING_LEVEL` on accept the removal of a broker."""
+    streams = list(streams)
+    return not lack_of_brokers(broker, streams, brokers) and any(
+        possible < min(len(partition.target), stream.guarantees.min_isr)
+        for stream, partition, possible in _with_places(broker, streams, brokers)
+    )
+
+
+def _with_places(
+    broker: str, streams: Iterable[Stream], brokers: Brokers
+) -> Iterator[tuple[Stream, Partition, int]]:
+    """Yield the partitions of a broker, each with the number of replicas that it can have without it."""
+    places = {each.id for each in brokers.by_id.values() if each.serves}
+    going = {each.id for each in brokers.by_id.values() if each.removing} | {broker}
+    for stream, partition in _held(broker, streams):
+        yield stream, partition, len(places.union(partition.target) - going)
 
 
 def stranded(broker: str, streams: Iterable[Stream], brokers: Brokers) -> list[_Replica]:

@@ -31,7 +31,14 @@ from liftbridge.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.metadata.moves import Move, abandoned, check_not_balancing, placed_by_hand, resized
 from liftbridge.metadata.operations import AddPartitions
 from liftbridge.metadata.pausing import chosen_partitions
-from liftbridge.metadata.removal import hindrance, lack_of_brokers, refusal, stranded
+from liftbridge.metadata.removal import (
+    SHRINKING_LEVEL,
+    hindrance,
+    lack_of_brokers,
+    needs_shrinking_level,
+    refusal,
+    stranded,
+)
 from liftbridge.metadata.replica_operations import (
     Balance,
     ChangeLeaders,
@@ -296,16 +303,17 @@ class ClusterAdmin:
         With `accept_loss`, partitions that no running broker has completely get a leader nevertheless: the
         most complete running replica, or else a new, empty one. Returns these partitions.
         """
-        given_up: Sequence[ElectedLeader] = ()
-        if accept_loss and not end:
-            given_up = await self._give_up_stranded(broker)
-
-        def operation(state: ClusterState) -> MarkBroker:
-            if not end and stranded(broker, state.streams.values(), state.registry):
-                raise refusal(broker, hindrance(broker, state.streams.values(), state.registry))
-            return MarkBroker(broker, Mark.REMOVED, end)
-
-        await self._controller.change(operation)
+        if end:
+            await self._controller.propose(MarkBroker(broker, Mark.REMOVED, end=True))
+            return ()
+        await self._controller.refresh()
+        state = self._controller.state
+        if needs_shrinking_level(broker, state.streams.values(), state.registry):
+            await self._controller.require_level(SHRINKING_LEVEL, "internal streams below the minimum ISR")
+        given_up = await self._give_up_stranded(broker) if accept_loss else ()
+        if stranded(broker, state.streams.values(), state.registry):
+            raise refusal(broker, hindrance(broker, state.streams.values(), state.registry))
+        await self._controller.propose(MarkBroker(broker, Mark.REMOVED))
         return given_up
 
     async def _give_up_stranded(self, broker: str) -> Sequence[ElectedLeader]:
