@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import pty
+import re
+import shlex
 import threading
 import time
 from collections.abc import Iterator
@@ -47,6 +49,13 @@ def cli(
     assert "Traceback" not in done.err, done.err
     assert done.status == status, done
     return done
+
+
+def advised(text: str, words: str) -> list[str]:
+    """The arguments of the command with these words that a message recommends."""
+    commands = [each for each in re.findall(r"`liftbridge ([^`]+)`", text) if words in each]
+    assert commands, text
+    return shlex.split(commands[0])
 
 
 @contextlib.contextmanager

@@ -1,15 +1,21 @@
 """Errors of commands name the cause and a step that helps."""
 
+import ast
+import re
 import subprocess
+from pathlib import Path
 
 import pytest
 from calls import fresh
-from cli_support import COMMAND, cli, environment
+from cli_support import COMMAND, advised, cli, environment
 from harness import Server
 from secured import locked_pair
 
+import liftbridge
 import liftbridge.client as lc
+from liftbridge.cli import main
 from liftbridge.cli.exits import Exit, explain
+from liftbridge.cli.flags import COMMANDS
 from liftbridge.client.routing import NoLeaderError
 
 START = "start a server with `liftbridge dev`"
@@ -24,6 +30,74 @@ def test_limit_of_a_request_is_named(tmp_path, limit):
         )
     assert "raise limits.request.max.bytes of the server" in done.err
     assert "max_payload" not in done.err
+
+
+def test_name_with_a_separate_accent_is_explained(shared, tmp_path):
+    name = "Ko\u0308ln"
+    for command in (
+        ("publish", "--stream"),
+        ("subscribe",),
+        ("stream", "pause"),
+        ("backup", "--output", str(tmp_path / "b")),
+    ):
+        assert cli(shared, *command, name, stdin=b"x", status=3).err.count("composed form") == 1
+
+
+def test_advice_about_a_stream_works_in_the_failing_state(shared):
+    name, copy = fresh(), fresh()
+
+    def follow(failing: tuple[str, ...], status: int, words: str, *more: str) -> None:
+        command = advised(cli(shared, *failing, status=status).err, words)
+        cli(shared, *(name if word == "STREAM" else word for word in command), *more)
+
+    follow(("stream", "info", name), 3, "list")
+    cli(shared, "stream", "create", name)
+    follow(("stream", "create", name), 4, "info", name)
+    follow(("subscribe", name, "--partition", "7"), 3, "info", name)
+    follow(("get", name), 3, "publish", "--stream", name, "first")
+
+    cli(shared, "stream", "pause", name)
+    follow(("get", name), 9, "resume")
+    cli(shared, "get", name)
+
+    cli(shared, "stream", "readonly", name)
+    follow(("publish", "--stream", name, "x"), 9, "--off")
+    cli(shared, "publish", "--stream", name, "x")
+
+    follow(("cursor", "get", "reader", name), 3, "set", "reader", name, "0")
+    cli(shared, "cursor", "get", "reader", name)
+    follow(("stream", "edit", name, "--remove-subject", name), 1, "copy", name, copy, "--subject", copy)
+
+
+def recommended_commands() -> set[str]:
+    """The commands in all strings of the product, with X for each value that is filled in."""
+    found = set()
+    for path in Path(liftbridge.__file__).parent.rglob("*.py"):
+        source = path.read_text()
+        for node in ast.walk(ast.parse(source)) if "`liftbridge " in source else ():
+            parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+            text = "".join(str(each.value) if isinstance(each, ast.Constant) else "X" for each in parts)
+            found.update(re.findall(r"`liftbridge ([a-z][^`|]*)`", text))
+    return found
+
+
+def test_recommended_commands_and_flags_exist():
+    commands = recommended_commands()
+    assert "cluster remove X --accept-loss" in commands
+    for command in commands:
+        first, *words = command.split()
+        if first == "server":
+            continue
+        assert first in COMMANDS, command
+        parser = main._parser(first)
+        while words and words[0].islower() and words[0][0] != "-" and parser._subparsers is not None:
+            (actions,) = parser._subparsers._group_actions
+            assert words[0] in actions.choices, command
+            parser = actions.choices[words.pop(0)]
+        if words[:1] != ["X"] or parser._subparsers is None:
+            assert {word for word in words if word[:2] == "--"} <= parser._option_string_actions.keys(), (
+                command
+            )
 
 
 def test_key_with_a_pass_phrase_is_named(tmp_path):
@@ -59,7 +133,7 @@ def test_key_with_a_pass_phrase_is_named(tmp_path):
             "make fewer calls at a time",
         ),
         (lc.NotFoundError(lc.StatusCode.NOT_FOUND, "No such partition: 7"), "stream info"),
-        (lc.NotFoundError(lc.StatusCode.NOT_FOUND, "No such stream: 'Ko\u0308ln'"), "composed form"),
+        (lc.RpcError(lc.StatusCode.INTERNAL, "no known metadata leader"), "a majority of the servers"),
     ],
 )
 def test_advice_follows_the_cause(error, advice):

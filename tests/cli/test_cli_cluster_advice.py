@@ -1,22 +1,14 @@
 """Replacing and removing servers, by running the commands that the errors recommend."""
 
 import re
-import shlex
 
 import grpc
 from calls import create, publish, publish_many, refused
-from cli_support import CONFIG, cli
+from cli_support import CONFIG, advised, cli
 from operating import Operator
 from servers import Servers, described, until, values
 
 from liftbridge.proto import api_pb2, cluster_pb2
-
-
-def advised(text: str, words: str) -> list[str]:
-    """The arguments of the command with these words that a message recommends."""
-    commands = [each for each in re.findall(r"`liftbridge ([^`]+)`", text) if words in each]
-    assert commands, text
-    return shlex.split(commands[0])
 
 
 def voters(operator: Operator) -> list[str]:
@@ -82,7 +74,12 @@ def test_cluster_shrinks_from_three_servers_to_one(tmp_path):
     with Servers(tmp_path, 3, CONFIG | {"clustering.min.insync.replicas": 2}) as servers:
         last = servers[1]
         api, operator = last.api(), Operator(last)
-        create(api, "orders", replicationFactor=3, minIsr=api_pb2.NullableInt32(value=2))
+        create(api, "orders")
+        edit = ("stream", "edit", "orders", "--min-isr", "3")
+        cli(last, *advised(cli(last, *edit, status=1).err, "replicas"))
+        cli(last, "cluster", "status", "--wait")
+        cli(last, *edit)
+        cli(last, "stream", "edit", "orders", "--min-isr", "2")
         publish_many(api, "orders", [b"order"], ackPolicy=api_pb2.ALL)
         until(lambda: len(described(api, "__cursors").isr) == 3)
         cli(last, "cursor", "set", "reader", "orders", "0")

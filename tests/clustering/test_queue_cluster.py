@@ -9,6 +9,7 @@ import grpc
 import pytest
 import released
 from calls import TIMEOUT, create, publish_many, read_all, refused
+from operating import Operator
 from queue_calls import Worker, call, wait_figures
 from servers import Servers, described, until
 
@@ -40,6 +41,9 @@ def test_dead_letters_do_not_wait_for_a_server_that_is_down(tmp_path):
             worker.settle(reject=[pb.Failure(offset=0)])
             wait_figures(api, "s", dead_letters=1)
         leader.wait_log("when all are up, run `liftbridge cluster replicas s.dead 3`")
+        servers[2].start()
+        Operator(leader).ReassignPartitions(stream="s.dead", replication_factor=3)
+        until(lambda: len(described(api, "s.dead").isr) == 3)
 
 
 def test_jobs_keep_their_state_when_leaders_are_frozen_and_killed(tmp_path):

@@ -16,7 +16,6 @@ import sys
 
 from liftbridge.backup.reporting import BackupError
 from liftbridge.cli.deferred import lc
-from liftbridge.user_text import composition_hint
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -69,6 +68,9 @@ def unreadable(file: object, error: OSError) -> CommandError:
 _START_ONE = "start a server with `liftbridge dev`, or name one with --server or a context"
 _LIST_STREAMS = "`liftbridge stream list` shows what there is"
 _STATUS = "`liftbridge cluster status` shows whether servers are missing"
+_NO_CONTROLLER = (
+    "a change needs a majority of the servers: start those that `liftbridge cluster status` names"
+)
 
 
 @functools.cache
@@ -150,15 +152,13 @@ def explain(error: BaseException) -> tuple[Exit, str] | None:
         for kind, status, advice in _rows():
             if isinstance(error, kind):
                 return status, _words(error, _advice_on(error, advice))
-        return Exit.FAILED, _words(error, "")
+        return Exit.FAILED, _words(error, _NO_CONTROLLER if "no known metadata leader" in str(error) else "")
     return None
 
 
 def _advice_on(error: lc.LiftbridgeError, advice: str) -> str:
     """The advice for the cause that an error names, else that for its class."""
     text = error.message if isinstance(error, lc.RpcError) else str(error)
-    if isinstance(error, lc.NotFoundError) and (hint := composition_hint(text)):
-        return hint
     several = lc.UnavailableError, lc.DeadlineExceededError, lc.NotFoundError, lc.MessageTooLargeError
     if not isinstance(error, several) or isinstance(error, lc.UnreachableServerError):
         return advice

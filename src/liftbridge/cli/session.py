@@ -26,6 +26,7 @@ from liftbridge.cli.exits import CommandError, Exit, ended_by, explain, unreadab
 from liftbridge.cli.output import Output, as_json, plain
 from liftbridge.cli.parsing import Parser as Parser  # every command takes it from here
 from liftbridge.cli.values import argument, seconds, whole
+from liftbridge.user_text import composition_hint
 
 if TYPE_CHECKING:
     import ssl
@@ -334,6 +335,10 @@ def confirm(options: argparse.Namespace, question: str, done: str) -> int | None
 
 def fail(options: argparse.Namespace, status: Exit, text: str) -> int:
     """Say on standard error why a command ends; returns the status."""
+    if status is Exit.NOT_FOUND:
+        names = (getattr(options, each, "") for each in ("name", "stream", "streams"))
+        if (hint := composition_hint(" ".join(map(str, names)))) not in text:
+            text += f"; {hint}"
     if options.json:
         sys.stderr.write(as_json({"error": text, "exit": int(status)}).decode())
     else:

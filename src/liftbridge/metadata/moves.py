@@ -102,7 +102,8 @@ def resized(
         if len(replicas) < factor:
             raise invalid(
                 f"partition {partition.id} of stream {name!r} cannot have {factor} replicas: "
-                f"{len(replicas)} brokers take one now; {_more_brokers(state)}"
+                f"{len(replicas)} {'brokers take' if len(replicas) > 1 else 'broker takes'} one now; "
+                f"{_more_brokers(state)}"
             )
         _check_can_end(state, stream, partition, replicas)
         found.append(_begun(stream, partition, replicas))

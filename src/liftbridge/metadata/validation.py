@@ -179,7 +179,8 @@ def check_edit_stream(
     if (settings.min_isr or 0) > fewest:
         raise invalid(
             f"minIsr {settings.min_isr} is more than the {fewest} replicas of stream {stream.name!r}, which "
-            "could commit nothing; add replicas first with `liftbridge cluster replicas`"
+            f"could commit nothing; add replicas first with `liftbridge cluster replicas {stream.name} "
+            f"{settings.min_isr}`"
         )
 
 
