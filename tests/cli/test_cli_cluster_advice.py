@@ -46,7 +46,7 @@ def test_dead_server_is_replaced(tmp_path):
 
         refusal = cli(first, *remove, status=1).err
         assert "start another server" in refusal
-        assert "complete replica of notes/2, paused/2;" in refusal
+        assert "of stream 'notes' (partition 2), stream 'paused' (partition 2);" in refusal
         give_up = advised(refusal, "--accept-loss")
         assert advised(election, "remove") == give_up
         # Nothing is given up as long as the removal has another obstacle.

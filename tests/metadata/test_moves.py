@@ -407,7 +407,10 @@ def test_dead_broker_with_the_only_complete_replica_is_not_removed():
     cluster.isr("a")
     cluster.up = {"b", "c", "d"}
     cluster.run(4)
-    with refused(MetadataCode.FAILED_PRECONDITION, "complete replica of orders/0; start a, .*--accept-loss"):
+    with refused(
+        MetadataCode.FAILED_PRECONDITION,
+        "complete replica of stream 'orders' .partition 0.; start a, .*--accept-loss",
+    ):
         cluster.apply(REMOVE)
     cluster.control.force([WHERE], cluster.now)
     cluster.state_positions()

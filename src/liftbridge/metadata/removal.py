@@ -26,7 +26,7 @@ from liftbridge.metadata.validation import RESERVED_NAMES
 
 # From this level on, internal streams may shrink below the minimum ISR. They then need all their replicas.
 SHRINKING_LEVEL = 5
-# The maximum number of streams or partitions in a message.
+# The maximum number of streams in a message, and of partitions of each.
 NAMED = 20
 
 _Replica = tuple[Stream, Partition]
@@ -118,9 +118,10 @@ def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: Brokers) -
     if found := stranded(broker, streams, brokers):
         awaited = sorted({each for _, partition in found for each in _awaited(partition, brokers)})
         start = f"start {' or '.join(awaited)}, or " if awaited else ""
+        rest = " (`liftbridge cluster status` lists them)" if len(found) > NAMED else ""
         return (
-            f"no running server has a complete replica of {_partitions(found)}; {start}give up the messages "
-            f"that the running servers lack with `liftbridge cluster remove {broker} --accept-loss`"
+            f"no running server has a complete replica of {_partitions(found)}{rest}; {start}give up the "
+            f"messages that the running servers lack with `liftbridge cluster remove {broker} --accept-loss`"
         )
     for stream, partition in _held(broker, streams):
         what = f"partition {partition.id} of stream {stream.name!r} has no leader to copy from"
@@ -169,7 +170,15 @@ def _awaited(partition: Partition, brokers: Brokers) -> Sequence[str]:
 
 
 def _partitions(found: Iterable[_Replica]) -> str:
-    return _named([f"{stream.name}/{partition.id}" for stream, partition in found])
+    by_stream: dict[str, list[str]] = {}
+    for stream, partition in found:
+        by_stream.setdefault(stream.name, []).append(str(partition.id))
+    return _named(
+        [
+            f"stream {name!r} (partition{'s' * (len(ids) > 1)} {_named(ids)})"
+            for name, ids in by_stream.items()
+        ]
+    )
 
 
 def _named(names: Sequence[str]) -> str:
