@@ -30,6 +30,8 @@ def test_dead_server_is_replaced(tmp_path):
         cli(first, "cluster", "status", "--wait")
         for number in range(3):
             cli(first, "publish", "--stream", "notes", "--partition", str(number), "old")
+        cli(first, "publish", "--stream", "notes", "--partition", "2", "read")
+        cli(first, "group", "reset", "readers", "--stream", "notes", "--to", "latest")
         cli(first, "stream", "pause", "paused")
         servers[2].kill()
         until(lambda: operator.broker("s2").state == cluster_pb2.FENCED)
@@ -68,6 +70,15 @@ def test_dead_server_is_replaced(tmp_path):
             cli(first, "subscribe", "notes", "-p", str(n), "--until-end").out.split()[-1] for n in range(3)
         ]
         assert read == ["old", "old", "new"]
+        cli(first, *advised(done.err, "group reset"))
+        (group,) = operator.DescribeGroups(groups=["readers"]).groups
+        assert [each.lag for each in group.positions] == [0, 0, 1]
+
+        # If the server returns after all, it is refused and keeps what it has.
+        logs = sorted(servers[2].data_dir.glob("streams/*/*/*.log"))
+        servers[2].spawn()
+        assert servers[2].wait_end(60) == 11
+        assert set(logs) <= set(servers[2].data_dir.glob("streams/*/*/*.log"))
 
 
 def test_cluster_shrinks_from_three_servers_to_one(tmp_path):

@@ -13,6 +13,7 @@ is refused with the list of the partitions, unless it has `--accept-loss`.
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -36,7 +37,7 @@ from liftbridge.cli.session import (
 from liftbridge.cli.values import argument, check_text, whole
 
 if TYPE_CHECKING:
-    from liftbridge.client import BrokerState, BrokerStatus, PartitionStatus
+    from liftbridge.client import BrokerState, BrokerStatus, ElectedLeader, PartitionStatus
 
 _SHOWN = 10  # partitions that a sentence names
 
@@ -205,6 +206,7 @@ async def _remove(options: argparse.Namespace, client: lc.Client, output: Output
             f"partition {each.partition} of stream {each.stream} continues on {each.leader} without the "
             "messages that no running server had; their offsets will be used again"
         )
+    await _note_groups_ahead(client, given_up)
     if options.end:
         output.result(f"{name} stays", {"broker": broker, "state": "active"})
         return
@@ -226,6 +228,27 @@ async def _remove(options: argparse.Namespace, client: lc.Client, output: Output
 
     await wait_until_done(f"removing {name}", look)
     output.result(f"{name} is removed and can be stopped", {"broker": broker, "state": "removed"})
+
+
+async def _note_groups_ahead(client: lc.Client, elected: Sequence[ElectedLeader]) -> None:
+    """Name the groups whose positions lie beyond the end of partitions that have lost messages."""
+    shortened = {(each.stream, each.partition) for each in elected if each.leader}
+    if not shortened:
+        return
+    try:
+        groups = (await client.cluster.groups()).groups
+    except lc.RpcError as error:
+        note(f"groups that had read the lost messages may skip new ones, and cannot be listed: {error}")
+        return
+    for name, group in groups.items():
+        for each in group.positions:
+            ahead = each.position is not None and each.end is not None and each.position > each.end
+            if ahead and (each.stream, each.partition) in shortened:
+                place = f"--stream {each.stream} --partition {each.partition}"
+                note(
+                    f"group {name} had read up to offset {each.position} and may skip new messages; stop its "
+                    f"members and run `liftbridge group reset {shlex.quote(name)} {place} --to earliest`"
+                )
 
 
 # -- leaders -------------------------------------------------------------------------------------------
@@ -294,6 +317,8 @@ async def _elect(options: argparse.Namespace, client: lc.Client, output: Output)
     rows = [(each.stream, each.partition, each.leader or "-", each.refusal or "elected") for each in found]
     nothing = "Every partition is led by whom it should be already."
     output.table(("STREAM", "PARTITION", "LEADER", "RESULT"), rows, nothing)
+    if options.unclean:
+        await _note_groups_ahead(client, found)
     if refused := sum(bool(each.refusal) for each in found):
         verb = "has" if refused == 1 else "have"
         raise CommandError(f"{counted(refused, 'partition')} {verb} not got the leader that was wanted")
