@@ -353,7 +353,7 @@ def test_backup_is_consistent_during_publishes_and_cursor_updates(shared, stubs,
 
 def test_truncated_backup_is_refused_and_leaves_no_stream(shared, stubs, tmp_path):
     name, copy = create(stubs), fresh()
-    publish_many(stubs, name, [b"%d" % number * 50 for number in range(3000)])
+    publish_many(stubs, name, noise(3000))
     whole = cli_bytes(shared, "backup", name, "-o", "-")
     file = tmp_path / "file"
     file.write_bytes(whole[:-100])

@@ -354,6 +354,7 @@ def test_erased_message_leaves_the_storage_with_the_older_backups(shared, stubs,
 def test_expired_last_message_is_no_reason_to_send_the_others_again(shared, stubs, url):
     name = create(stubs)
     publish(stubs, name, b"stays")
+    back_up(shared, url, name)
     publish(stubs, name, b"goes", headers={"Nats-TTL": b"3s"})
     back_up(shared, url, name)
     publish(stubs, name, b"new")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 import sys
 import traceback
+from datetime import datetime
 
 import pytest
 import trustme
@@ -83,6 +84,30 @@ def test_a_private_authority_can_be_named(s3, tmp_path):
         assert "AWS_CA_BUNDLE" in refusal(6, **secured.variables)
         cli(None, "restore", URL, "--list", AWS_CA_BUNDLE=file, **secured.variables)
         assert secured.requests == [("GET", "/bucket")]
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [("authority", "CA:FALSE"), ("name", "not valid for that host name"), ("expired", "has expired")],
+)
+def test_refused_certificate_is_explained(s3, tmp_path, fault, cause):
+    authority, context, file = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tmp_path / "ca.pem"
+    authority.cert_pem.write_to_path(str(file))
+    if fault == "authority":
+        authority.private_key_pem.write_to_path(str(tmp_path / "key.pem"))
+        context.load_cert_chain(file, tmp_path / "key.pem")
+    elif fault == "name":
+        authority.issue_cert("storage.example.org").configure_cert(context)
+    else:
+        authority.issue_cert("127.0.0.1", not_after=datetime(2001, 1, 1)).configure_cert(context)
+    with S3(context) as secured:
+        assert cause in refusal(6, AWS_CA_BUNDLE=str(file), **secured.variables)
+
+
+def test_storage_that_is_unavailable_from_the_start_is_waited_for(s3):
+    s3.gate = lambda _, answer: error(503, "ServiceUnavailable") if len(s3.requests) <= 4 else answer()
+    cli(None, "restore", URL, "--list")
+    assert len(s3.requests) == 5
 
 
 def test_no_traceback_of_a_program_has_a_secret(s3):

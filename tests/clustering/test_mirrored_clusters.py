@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from functools import partial
 
 import grpc
 import pytest
 from calls import create, publish, publish_many, refused
-from harness import Server
+from harness import Server, run_command
+from queue_support import GROUP, counted, filled
+from liftbridge.client import sync
 from mirroring import content, problem, stored_form, wait_copied, write_sources
 from operating import Operator
 from servers import Servers, described, messages, until
@@ -36,6 +39,35 @@ def test_mirror_changes_its_leader_and_is_promoted_on_all_replicas(tmp_path):
             for server in three.all:
                 *copied, own = messages(server.api(), "orders", 3, readISRReplica=True)
                 assert (list(map(stored_form, copied)), own.value) == (content(there, "orders"), b"own")
+
+
+def test_queue_of_a_replicated_mirror_and_of_a_paused_backup_survives_a_new_leader(tmp_path):
+    # The cluster is its own source, so that three servers are enough.
+    config = write_sources(file := tmp_path / "eu.yaml", eu={"servers": ["127.0.0.1:1"]})
+    with Servers(tmp_path, 3, config | {"cursors.stream.partitions": 3}) as three:
+        write_sources(file, eu={"servers": [each.address for each in three.all]})
+        with sync.connect(*(each.address for each in three.all)) as client:
+            filled(client, 6, partitions=3, name="jobs", replication_factor=3)
+            client.cluster.create_mirror("copy", "eu", source_stream="jobs")
+            with client.queue("jobs", group=GROUP) as jobs:
+                for job in [next(jobs) for _ in range(6)]:
+                    job.reject("bad") if job.value == b"0" else job.done()
+            counted(client, "jobs", done=5, dead=1)
+            victim = three.leader_of("copy")
+            victim.kill()
+            assert three.leader_of("copy") is not victim
+            victim.start()
+            until(lambda: not (status := Operator(victim).Status()).under_replicated and not status.offline)
+            client.set_cursor("mine", "jobs", 1, 1)
+            client.pause_stream("jobs")
+            done = run_command("stream", "copy", "jobs", "restored", "--server", victim.address)
+            assert done.status == 0, done
+            assert all(each.paused for each in client.stream("jobs").partitions.values())
+            assert client.cluster.promote("copy", catch_up=timedelta(minutes=1)).warnings == ()
+            for name in ("copy", "restored"):
+                counted(client, name, done=5, dead=1, waiting=0)
+                assert client.fetch_cursor("mine", name, 1) == 1
+                assert client.cluster.retry_dead_jobs(name, GROUP).retried == 1
 
 
 @pytest.fixture

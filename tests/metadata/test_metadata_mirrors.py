@@ -10,9 +10,10 @@ from metadata_cases import copy_of, create
 from liftbridge.metadata import operations
 from liftbridge.metadata.broker_operations import RegisterBroker
 from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.mirror_operations import CheckMirror, PromoteMirror, StopMirror
-from liftbridge.metadata.model import Mirror, SourceCheck
+from liftbridge.metadata.mirror_operations import CheckMirror, FollowSource, PromoteMirror, StopMirror
+from liftbridge.metadata.model import NO_MORE, Followed, Mirror, SourceCheck, StreamSettings
 from liftbridge.metadata.state import ClusterState
+from liftbridge.metadata.stream_operations import EditStream
 
 STREAM = uuid.UUID(int=1)
 CREATE = create(mirror=Mirror("eu", "theirs", 7))
@@ -54,3 +55,20 @@ def test_no_mirror_is_created_while_an_older_server_is_registered():
     apply(state, RegisterBroker("old", uuid.UUID(int=2), feature_level=3))
     with pytest.raises(MetadataError, match=r"'old'.*needed is 4"):
         apply(state, CREATE)
+
+
+def test_edit_of_a_mirror_wins_over_a_change_of_its_source_that_was_read_before():
+    state = ClusterState()
+    first = apply(state, CREATE).subject
+
+    def follow(settings, *subjects):
+        followed = Followed((first, *subjects), state_ns=5, erasures=(0, 3))
+        return apply(state, FollowSource("orders", STREAM, settings, NO_MORE, followed))
+
+    follow(StreamSettings(compression="lz4", retention_max_bytes=1), "a", "b")
+    apply(state, EditStream("orders", STREAM, StreamSettings(compression="lz4"), remove_subjects=("a",)))
+    stream = follow(StreamSettings(compression="zstd", encryption=True), "a", "c")
+    assert (stream.settings, stream.more_subjects) == (StreamSettings(compression="lz4"), ("c",))
+    apply(state, EditStream("orders", STREAM, StreamSettings(), ("compression",)))
+    assert follow(StreamSettings(compression="zstd")).settings == StreamSettings(compression="zstd")
+    assert state.feature_level == 5

@@ -194,7 +194,7 @@ def test_mirror_of_a_compacted_stream_whose_last_message_has_expired(pair):
     assert pair.promote(name) == [12]
 
 
-def test_each_side_erases_its_own_messages(pair):
+def test_message_that_either_side_has_erased_is_not_copied_again(pair):
     there, here = pair.source.api(), pair.target.api()
     name = create(there)
     publish_many(there, name, [b"a", b"never copied", b"erased there", b"erased here"])
@@ -207,7 +207,7 @@ def test_each_side_erases_its_own_messages(pair):
     publish(there, name, b"b")
     pair.resume(name)
     wait_copied(pair.target, name, 5)
-    assert [each[3] for each in content(here, name)] == [b"a", b"erased there", b"b"]
+    until(lambda: [each[3] for each in content(here, name)] == [b"a", b"b"])
 
 
 def test_mirror_follows_a_source_that_pauses_or_is_readonly(pair):

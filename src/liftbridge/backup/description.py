@@ -7,7 +7,7 @@ The dead letters of a stream's queues are in another stream, which follows it wh
 
 Invariant: the copy of an encrypted stream is encrypted, unless an override says otherwise.
 
-Tests: tests/backup/test_backup_description.py.
+Tests: tests/cli/test_cli_backup_state.py.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ more. It reports each gap, and records it in the last block.
 Invariant: an export changes nothing in the cluster. Only servers of older versions resume a paused partition
 that is read.
 
-Tests: tests/cli/test_cli_backup.py, tests/backup/test_backup_state.py.
+Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_backup_state.py.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Export:
         gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason, denied=denied))
         gap.partitions.append(number)
         self._reporter.note(
-            gap_text(backup_pb2.Gap(stream=name, partitions=[number], reason=reason), self._what)
+            gap_text(backup_pb2.Gap(stream=name, partitions=[number], reason=reason, denied=denied), self._what)
         )
 
     async def _same_stream(self, name: str, known: lc.Metadata | None = None) -> lc.StreamInfo:

@@ -138,8 +138,8 @@ def gap_text(gap: backup_pb2.Gap, what: str = "backup") -> str:
         return f"the {what} lacks positions of consumers and groups in stream {gap.stream!r}: {gap.reason}"
     if gap.denied:
         return (
-            f"the {what} lacks the dead letters in stream {gap.stream!r}, so their jobs cannot be retried: "
-            f"{gap.reason}; allow this login Subscribe on that stream"
+            f"the {what} lacks the dead letters in stream {gap.stream!r}, so their jobs cannot be retried; "
+            "allow this login Subscribe on that stream"
         )
     if not gap.partitions:
         return f"the {what} has stream {gap.stream!r} not or in part: {gap.reason}"

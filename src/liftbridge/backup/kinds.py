@@ -9,7 +9,7 @@ Invariants:
   following offsets, and no consumer may take them for handled.
 - In a mirror, `write` does not replace what the mirror's own consumers have stored.
 
-Tests: tests/backup/test_backup_state.py, tests/server/test_server_mirror_state.py.
+Tests: tests/cli/test_cli_backup_state.py, tests/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
@@ -38,6 +38,10 @@ PAGE_BYTES = 1 << 20
 _NO_POSITION = -1
 
 
+class UnreadableStateError(Exception):
+    """The store of the queues does not answer. An export goes on without them, and reports that."""
+
+
 class StateStores(Protocol):
     """Where a cluster keeps the state of its streams. Methods raise RpcFailedError and MetadataError."""
 
@@ -52,7 +56,7 @@ class StateStores(Protocol):
         """Store one cursor in some partitions."""
 
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
-        """Return the queues of a stream."""
+        """Return the queues of a stream. Raises UnreadableStateError."""
 
     async def ask_queues(self, request: queue_state_pb2.StoreRequest) -> queue_state_pb2.StoreAnswer:
         """Send a request to the store of the queues."""
@@ -147,7 +151,10 @@ class Queues(Kind):
         def key(name: queue_state_pb2.Name) -> bytes:
             return name.partition.to_bytes(4, "big") + name.group.encode()
 
-        names = sorted((each for each in await stores.queue_names(stream.name) if key(each) > after), key=key)
+        try:
+            names = sorted((each for each in await stores.queue_names(stream.name) if key(each) > after), key=key)
+        except UnreadableStateError as error:
+            return Page((), problem=str(error))
         items, size = list[State](), 0
         for name in names:
             answer = await stores.ask_queues(transfer.read_request(name, stream.stream_id.bytes))

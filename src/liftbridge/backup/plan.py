@@ -6,7 +6,7 @@ restore refuses or warns before it changes anything, and a dry run has the same 
 A copy under another name records another subject too. Otherwise it would get the messages of its original,
 and refuse them while it is read-only, which publishers would notice.
 
-Tests: tests/cli/test_cli_backup.py, tests/backup/test_backup_state.py.
+Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_backup_state.py.
 """
 
 from __future__ import annotations
@@ -249,8 +249,10 @@ class Plan:
                     put_subjects(planned.definition, [planned.name])  # they refuse the internal subject
             except lc.InvalidArgumentError as error:
                 raise self._refusal(planned, error.message) from error
-            if refusal and planned.source.has("queue"):
-                planned.source.items = [each for each in planned.source.items if not each.HasField("queue")]
+            had_queues = planned.source.has("queue")
+            if refusal:
+                planned.source.items = [each for each in planned.source.items if each.HasField("cursor")]
+            if refusal and had_queues:
                 self._reporter.note(
                     f"the work queues of stream {planned.name} are left out, so their workers will get "
                     f"finished jobs again. The cluster cannot take them: {refusal}"

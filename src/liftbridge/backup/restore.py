@@ -4,7 +4,7 @@ Messages keep their offsets, timestamps, keys and headers, so the state of consu
 is read-only, and refuses workers, until it has all its messages and its state and was read again. If the
 restore fails, the streams that it has created are deleted. If it is killed, the next restore replaces them.
 
-Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_restore.py, tests/backup/test_backup_state.py.
+Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_restore.py, tests/cli/test_cli_backup_state.py.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ messages get the following offsets, so the restore limits the state of consumers
 Invariant: a job that the restored queue counts as dead keeps its letter, even if it died after the time.
 Otherwise nobody could retry it.
 
-Tests: tests/cli/test_object_backups.py, tests/backup/test_backup_state.py.
+Tests: tests/cli/test_object_backups.py, tests/cli/test_cli_backup_state.py.
 """
 
 from __future__ import annotations

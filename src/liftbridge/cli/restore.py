@@ -239,11 +239,10 @@ async def _restore(options: argparse.Namespace, client: lc.Client, output: Outpu
     restore = Restore(_choices(options), Terminal(), client, options.timeout)
     with _blocks(options) as next_block:
         await restore.run(next_block)
-    text = (
-        f"{restore.messages} messages of {len(restore.streams)} streams are restored, read again and complete"
+    state_time, streams = restore.plan.state_time, restore.streams.values()
+    if state_time is not None and not output.as_json and any(each.plan.source.has_consumers for each in streams):
+        output.note(f"cursors, groups and queues continue as of {time_as_text(state_time)}, and repeat later work")
+    output.result(
+        f"{restore.messages} messages of {len(streams)} streams are restored, read again and complete",
+        {"streams": [each.name for each in streams], "messages": restore.messages, "consumer_state_time": state_time},
     )
-    state_time = restore.plan.state_time
-    if state_time is not None and any(each.imported for each in restore.streams.values()):
-        text += f"; consumers continue as of {time_as_text(state_time)}"
-    names = [each.name for each in restore.streams.values()]
-    output.result(text, {"streams": names, "messages": restore.messages, "consumer_state_time": state_time})

@@ -92,19 +92,19 @@ async def _dead_letters(client: lc.Client, name: str, done: lc.Erasure) -> list[
 def _name_copies(output: Output, name: str, letters: Sequence[int] | None) -> None:
     dead = plain(name + DEAD_LETTER_SUFFIX)
     if letters is None:
-        output.line(f"stream {dead} may have dead letters that are copies, and could not be searched")
+        output.note(f"stream {dead} may have dead letters that are copies, and could not be searched")
     elif letters:
         offsets = " ".join(map(str, letters))
-        output.line(
+        output.note(
             f"dead letters still have a copy: erase them with `liftbridge stream delete-message {dead} "
             f"{offsets}`"
         )
     if name.endswith(DEAD_LETTER_SUFFIX):
-        output.line(
+        output.note(
             f"a dead letter is a copy of a job: erase that in stream "
             f"{plain(name.removesuffix(DEAD_LETTER_SUFFIX))} too"
         )
-    output.line(
+    output.note(
         "older backups, and streams restored or copied before now, keep their copies; mirrors erase theirs "
         "when they reach this cluster"
     )

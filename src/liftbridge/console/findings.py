@@ -33,6 +33,7 @@ _FLAWS = {
     "mirror_source_gone": "a source that was deleted",
     "mirror_diverged": "messages that the source has lost",
     "mirror_stopped": "stopped copying the source",
+    "mirror_state_stale": "consumer state that is not copied",
 }
 
 

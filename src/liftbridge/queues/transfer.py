@@ -5,7 +5,7 @@ epochs and the UUIDs of its streams. Jobs that were in progress are open again, 
 
 Invariant: a copied queue never counts an offset as read that its partition did not get from the original.
 
-Tests: tests/backup/test_backup_state.py.
+Tests: tests/cli/test_cli_backup_state.py.
 """
 
 from __future__ import annotations

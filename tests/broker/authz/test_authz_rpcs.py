@@ -179,11 +179,14 @@ async def test_method_missing_in_the_authorization_table_is_denied(tmp_path):
         authorizer(tmp_path).admit(call("/proto.API/Whatever"), None, lambda status: None)
 
 
-@pytest.mark.parametrize("method", CLUSTER_RPCS)
-async def test_operators_need_the_action_of_the_same_name(tmp_path, method):
-    context = call(CLUSTER + method)
-    message = SimpleNamespace(stream="*", add_subjects=[], source="*", subject="", resume=False)
-    also = ["p, joe, *, CreateStream"] if method == "CreateMirror" else []
+@pytest.mark.parametrize("rpc", CLUSTER_RPCS)
+async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
+    context = call(CLUSTER + rpc)
+    # Policies from before these two steps of a restore have no rules for them.
+    method = {"PlanRestore": "BeginRestore", "RestoreState": "RestoreMessages"}.get(rpc, rpc)
+    message = SimpleNamespace(stream="*", add_subjects=[], source="*", subject="", resume=False, has_cursors=False)
+    second = {"CreateMirror": "CreateStream", "PlanRestore": "SetStreamReadonly"}.get(rpc)
+    also = [f"p, joe, *, {second}"] if second else []
     allowing = authorizer(tmp_path, f"p, joe, *, {method}", *also)
     assert allowing.admit(context, message, lambda status: None) is None
     others = [*also, *(f"p, joe, *, {other}" for other in CLUSTER_RPCS if other != method)]

@@ -1,6 +1,6 @@
 """Gives `liftbridge.backup` access to the places where this cluster keeps the state of streams.
 
-Tests: tests/backup/test_backup_state.py, tests/server/test_server_mirror_state.py.
+Tests: tests/cli/test_cli_backup_state.py, tests/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
@@ -17,6 +17,11 @@ from liftbridge.metadata.model import Stream
 from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM
 from liftbridge.proto import internal_pb2, queue_state_pb2
+from liftbridge.rpc import RpcFailedError
+from liftbridge.backup.kinds import UnreadableStateError
+
+# Shorter than the timeout of a client's call, so that the client learns the reason.
+LIST_TIMEOUT = 4.0
 
 
 class ClusterStores:
@@ -52,7 +57,10 @@ class ClusterStores:
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
         if CURSORS_STREAM not in self.metadata.streams or self.metadata.usable_level < QUEUES_LEVEL:
             return ()
-        return await self._queues.names(self._queues.partition_of(stream), stream)
+        try:
+            return await self._queues.names(self._queues.partition_of(stream), stream, LIST_TIMEOUT)
+        except RpcFailedError as error:
+            raise UnreadableStateError(error.status.status_message) from error
 
     async def ask_queues(self, request: queue_state_pb2.StoreRequest) -> queue_state_pb2.StoreAnswer:
         return await self._queues.ask(request)

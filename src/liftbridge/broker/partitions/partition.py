@@ -256,6 +256,11 @@ class Partition:
         return self._state is State.LEADING
 
     @property
+    def is_opening(self) -> bool:
+        """Whether the log is being opened. `state` does not show that for a paused partition."""
+        return self._state is State.OPENING
+
+    @property
     def established(self) -> bool:
         """Whether the high watermark is at least as high as any that an earlier leader has shown. A new
         leader has to find this out first."""
@@ -371,6 +376,7 @@ class Partition:
                     await self._take_role()
                 await self._refuse_messages()
                 self.ready.set()
+                self.waiters.wake()
         finally:
             self._opening = None
             self._opened.set()

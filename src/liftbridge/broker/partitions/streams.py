@@ -529,9 +529,7 @@ class Streams:
                         self._adjust_paused(local, current)
                     if local.has(current):
                         break  # the server is stopping
-                elif not current.ready.is_set():
-                    await current.ready.wait()
-                elif current.leads and not current.established:
+                elif current.is_opening or (current.leads and not current.established):
                     await current.waiters.wait()
                 else:
                     break
