@@ -1,17 +1,18 @@
-"""Restores and copies keep everything that a stream consists of: settings, consumers, queues and dead letters."""
+"""Restores and copies keep everything that a stream consists of: settings, consumers, queues and dead
+letters."""
 
 from __future__ import annotations
 
 import time
 from datetime import timedelta
 
+import grpc
 import pytest
 import released
-import grpc
-from queue_calls import Worker
 from calls import TIMEOUT, create, fresh, nullable, publish, publish_many, read_all, until
 from cli_support import CONFIG, NOBODY, cli, started
 from harness import Server
+from queue_calls import Worker
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 from secured import Files
 from servers import described
@@ -172,8 +173,15 @@ def test_encrypted_stream_is_not_stored_as_plain_text_unasked(shared, client, ot
     cli(other, "backup", plain, name, "-o", file)
     for arguments in (["restore", file], ["restore", file, "--dry-run"]):
         said = cli(shared, *arguments, status=1).err
-        assert ("no master key" in said, "--no-encryption" in said, "deleted again" in said) == (True, True, False)
-    assert "--no-encryption" in cli(other, "stream", "copy", name, name, "--to-server", shared.address, status=1).err
+        assert ("no master key" in said, "--no-encryption" in said, "deleted again" in said) == (
+            True,
+            True,
+            False,
+        )
+    assert (
+        "--no-encryption"
+        in cli(other, "stream", "copy", name, name, "--to-server", shared.address, status=1).err
+    )
     assert not {plain, name} & client.metadata().streams.keys()
     assert "was encrypted" in cli(shared, "restore", file, "--no-encryption").err
     assert not settings(shared, name).encryption
@@ -295,13 +303,18 @@ def test_login_for_one_stream_is_told_that_it_lacks_the_dead_letters(tmp_path, f
     files = Files(tmp_path / "files")
     everywhere = ("FetchMetadata", "Status", "DescribeStreams", "ExportStream", "DescribeQueues")
     on_stream = ("CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor")
-    files.write_policy(*(f"p, ann, *, {each}" for each in everywhere), *(f"p, ann, s, {each}" for each in on_stream))
+    files.write_policy(
+        *(f"p, ann, *, {each}" for each in everywhere), *(f"p, ann, s, {each}" for each in on_stream)
+    )
     token, tls = files.add_token("ann"), sync.tls_context(ca=files.directory / "ca.pem")
     config = CONFIG | files.config(tls_client_auth_enabled=False, tls_client_authz_tokens=str(files.tokens))
     with Server(tmp_path / "server", config) as server:
         with sync.connect(server.address, tls=tls, token=token) as client:
             with_jobs_in_each_state(client, "s")
-        login = {"LIFTBRIDGE_CLIENT_TOKEN": token, "LIFTBRIDGE_CLIENT_TLS_CA": str(files.directory / "ca.pem")}
+        login = {
+            "LIFTBRIDGE_CLIENT_TOKEN": token,
+            "LIFTBRIDGE_CLIENT_TLS_CA": str(files.directory / "ca.pem"),
+        }
         assert "allow this login Subscribe" in cli(server, "backup", "s", "-o", file, **login).err
         said = cli(server, "restore", file, "--dry-run", **login).err
         assert ("lacks the dead letters" in said, "BeginRestore" in said) == (True, True)

@@ -9,12 +9,12 @@ import grpc
 import pytest
 from calls import create, publish, publish_many, refused
 from harness import Server, run_command
-from queue_support import GROUP, counted, filled
-from liftbridge.client import sync
 from mirroring import content, problem, stored_form, wait_copied, write_sources
 from operating import Operator
+from queue_support import GROUP, counted, filled
 from servers import Servers, described, messages, until
 
+from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 

@@ -12,8 +12,8 @@ import released
 from calls import fresh, until
 from harness import Server
 from mirroring import column, content, problem, wait_copied, write_sources
-from servers import described
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
+from servers import described
 
 from liftbridge.client import sync
 
@@ -48,7 +48,9 @@ def running(directory, source_config=CURSORS, source_environment=KEY, target_con
     with Server(directory / "source", source_config, environment=source_environment) as source:
         sources = write_sources(directory / "sources.yaml", eu={"servers": [source.address]})
         with (
-            Server(directory / "target", {**target_config, **sources, "clustering.namespace": "us"}) as target,
+            Server(
+                directory / "target", {**target_config, **sources, "clustering.namespace": "us"}
+            ) as target,
             sync.connect(source.address) as there,
             sync.connect(target.address) as here,
         ):
@@ -223,7 +225,7 @@ def test_what_cannot_be_copied_is_reported_before_the_mirror_exists(tmp_path):
     with running(tmp_path, source_environment=released.environment("d92c7d8"), target_config={}) as pair:
         name, warnings = with_jobs_in_each_state(pair.there), []
         pair.there.set_cursor("mine", name, 0, 1)
-        pair.mirror(name, warn=lambda text: warnings.append((text, column(pair.target, name, 'next'))))
+        pair.mirror(name, warn=lambda text: warnings.append((text, column(pair.target, name, "next"))))
         assert [("no cursors" in text, "no work queues" in text, exists) for text, exists in warnings] == [
             (True, False, {}),
             (False, True, {}),

@@ -135,7 +135,9 @@ class Export:
         gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason, denied=denied))
         gap.partitions.append(number)
         self._reporter.note(
-            gap_text(backup_pb2.Gap(stream=name, partitions=[number], reason=reason, denied=denied), self._what)
+            gap_text(
+                backup_pb2.Gap(stream=name, partitions=[number], reason=reason, denied=denied), self._what
+            )
         )
 
     async def _same_stream(self, name: str, known: lc.Metadata | None = None) -> lc.StreamInfo:

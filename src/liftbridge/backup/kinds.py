@@ -152,7 +152,9 @@ class Queues(Kind):
             return name.partition.to_bytes(4, "big") + name.group.encode()
 
         try:
-            names = sorted((each for each in await stores.queue_names(stream.name) if key(each) > after), key=key)
+            names = sorted(
+                (each for each in await stores.queue_names(stream.name) if key(each) > after), key=key
+            )
         except UnreadableStateError as error:
             return Page((), problem=str(error))
         items, size = list[State](), 0

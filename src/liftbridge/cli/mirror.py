@@ -200,7 +200,7 @@ async def _promote(options: argparse.Namespace, client: lc.Client, output: Outpu
         age = max(0, time.time_ns() - state_time) / 1e9
         output.note(
             f"the consumer state is {age:.1f} s old: cursors, groups and queues continue as of "
-            f"{time_as_text(state_time)}, and repeat later work"
+            f"{time_as_text(state_time)}, and repeat later work; a group that is newer has no position"
         )
     output.note(
         f"stream {plain(options.name)} is an ordinary stream, and takes messages behind these offsets"

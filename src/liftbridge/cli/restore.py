@@ -240,9 +240,19 @@ async def _restore(options: argparse.Namespace, client: lc.Client, output: Outpu
     with _blocks(options) as next_block:
         await restore.run(next_block)
     state_time, streams = restore.plan.state_time, restore.streams.values()
-    if state_time is not None and not output.as_json and any(each.plan.source.has_consumers for each in streams):
-        output.note(f"cursors, groups and queues continue as of {time_as_text(state_time)}, and repeat later work")
+    if (
+        state_time is not None
+        and not output.as_json
+        and any(each.plan.source.has_consumers for each in streams)
+    ):
+        output.note(
+            f"cursors, groups and queues continue as of {time_as_text(state_time)}, and repeat later work"
+        )
     output.result(
         f"{restore.messages} messages of {len(streams)} streams are restored, read again and complete",
-        {"streams": [each.name for each in streams], "messages": restore.messages, "consumer_state_time": state_time},
+        {
+            "streams": [each.name for each in streams],
+            "messages": restore.messages,
+            "consumer_state_time": state_time,
+        },
     )

@@ -43,8 +43,8 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
             raise errors[0]
         if thread.is_alive():
             raise AssertionError(
-                f"the worker still runs {timeout:g} s after it was asked to stop; a synchronous worker has to "
-                "return when `client.work` returns"
+                f"the worker still runs {timeout:g} s after it was asked to stop; a synchronous worker has "
+                "to return when `client.work` returns"
             )
 
 

@@ -184,7 +184,9 @@ async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
     context = call(CLUSTER + rpc)
     # Policies from before these two steps of a restore have no rules for them.
     method = {"PlanRestore": "BeginRestore", "RestoreState": "RestoreMessages"}.get(rpc, rpc)
-    message = SimpleNamespace(stream="*", add_subjects=[], source="*", subject="", resume=False, has_cursors=False)
+    message = SimpleNamespace(
+        stream="*", add_subjects=[], source="*", subject="", resume=False, has_cursors=False
+    )
     second = {"CreateMirror": "CreateStream", "PlanRestore": "SetStreamReadonly"}.get(rpc)
     also = [f"p, joe, *, {second}"] if second else []
     allowing = authorizer(tmp_path, f"p, joe, *, {method}", *also)

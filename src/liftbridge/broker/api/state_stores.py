@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from liftbridge.backup.kinds import UnreadableStateError
 from liftbridge.broker.api.erasing import Erasing
 from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing
 from liftbridge.broker.internal_streams.cursors import Cursors
@@ -18,7 +19,6 @@ from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import CURSORS_STREAM
 from liftbridge.proto import internal_pb2, queue_state_pb2
 from liftbridge.rpc import RpcFailedError
-from liftbridge.backup.kinds import UnreadableStateError
 
 # Shorter than the timeout of a client's call, so that the client learns the reason.
 LIST_TIMEOUT = 4.0

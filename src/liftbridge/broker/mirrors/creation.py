@@ -102,7 +102,7 @@ class Creation:
             request.stream, source.name, description, overrides, request.subject, request.replication_factor
         )
         response = cluster_pb2.CreateMirrorResponse(
-            source=source.name, warnings=self._warnings(exported), dry_run=request.dry_run
+            source=source.name, warnings=self._warnings(wanted.name, exported), dry_run=request.dry_run
         )
         stream = self._controller.state.streams.get(wanted.name)
         # The mirror of a dead-letter stream may have appeared by itself, a moment after that of its parent.
@@ -167,7 +167,7 @@ class Creation:
             Mirror(source, description.name, description.created, followed=followed),
         )
 
-    def _warnings(self, exported: ExportedStream) -> Iterator[str]:
+    def _warnings(self, name: str, exported: ExportedStream) -> Iterator[str]:
         """Yield what a mirror in this cluster would not copy."""
         if not self._controller.state.in_effect(FOLLOWING_LEVEL):
             yield (
@@ -176,6 +176,12 @@ class Creation:
             )
         elif CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
             yield f"this cluster has no cursors, so the mirror copies no positions and no queues; {SWITCH_ON}"
+        dead = self._controller.state.streams.get(name + DEAD_LETTER_SUFFIX)
+        if dead is not None and dead.mirror is None and exported.has("queue"):
+            yield (
+                f"there is a stream {dead.name!r}, so the mirror cannot copy dead letters, nor the queues "
+                "that have any; copy that stream to another name if you need it, and delete it"
+            )
         if not exported.description.has_all_state:
             yield OLDER_SOURCE
         if not exported.description.in_effect:

@@ -54,8 +54,9 @@ LAST_STATE_TIMEOUT = 5.0
 _STILL_COPIES = "is still a mirror, and goes on copying"
 _HAS_STOPPED = "has stopped copying, but is not writable yet: promote it again"
 _NO_STATE = (
-    "no positions of consumers and groups were copied, and no queues: a group that begins with new messages "
-    "skips its backlog, so set it with `liftbridge group reset` first, and workers get finished jobs again"
+    "the consumer state was never copied completely. A group without a position skips its backlog, so check "
+    "`liftbridge stream readers`, and use `liftbridge group reset` before its members start. Workers may get "
+    "finished jobs again"
 )
 
 _logger = logging.getLogger("liftbridge.mirrors")
