@@ -111,6 +111,52 @@ def test_state_that_is_ahead_of_the_mirror_skips_no_new_message(pair):
         assert next(messages).value == b"new"
 
 
+def test_positions_at_offset_zero_and_in_an_emptied_partition_are_copied(pair):
+    name = filled(pair.there, 6, partitions=2)
+    pair.there.set_cursor("__group:readers", name, 0, 0)
+    pair.there.set_cursor("__group:readers", name, 1, 2)
+    pair.there.cluster.purge_stream(name, everything=True, partitions=[1])
+    pair.mirror(name)
+    pair.here.cluster.promote(name, catch_up=MINUTE)
+    assert pair.here.publish(name, b"new", partition=1).offset == 3
+    with pair.here.consumer("readers", streams=[name]) as messages:
+        assert sorted(next(messages).value for _ in range(3)) == [b"2", b"4", b"new"]
+
+
+def test_source_may_delete_and_create_its_dead_letter_stream_again(pair):
+    name = with_jobs_in_each_state(pair.there)
+    pair.mirror(name)
+    pair.wait_state(name)
+    pair.there.delete_stream(f"{name}.dead")
+    with pair.there.queue(name, group=GROUP) as jobs:
+        next(jobs).reject("bad")
+    counted(pair.there, name, dead_letters=2)
+    pair.wait_state(name)
+    assert pair.values(f"{name}.dead") == [b"3"]
+    pair.there.delete_stream(f"{name}.dead")
+    assert pair.here.cluster.promote(name, catch_up=MINUTE).warnings == ()
+
+
+def test_mirror_of_the_previous_version_keeps_its_settings_and_begins_to_follow(pair, tmp_path):
+    name = with_jobs_in_each_state(pair.there)
+    config = CURSORS | write_sources(tmp_path / "eu.yaml", eu={"servers": [pair.source.address]})
+    with Server(tmp_path / "old", config, environment=released.environment("d92c7d8")) as old:
+        with sync.connect(old.address) as client:
+            client.cluster.create_mirror(name, "eu")
+    with Server(tmp_path / "old", config) as new, sync.connect(new.address) as client:
+        upgraded = pair._replace(target=new, here=client)
+        retention = upgraded.settings(name).retention_max_age
+        client.cluster.finish_upgrade()
+        upgraded.wait_state(name)
+        pair.there.cluster.edit_stream(name, compression="lz4")
+        client.cluster.promote(name, catch_up=MINUTE)
+        assert (upgraded.settings(name).retention_max_age, upgraded.settings(name).compression) == (
+            retention,
+            "lz4",
+        )
+        counted(client, name, done=1, dead=1, delayed=1, waiting=2)
+
+
 def test_promotion_copies_the_last_state_and_the_first_dead_letter(pair):
     name = filled(pair.there, 3)
     pair.mirror(name)

@@ -30,6 +30,7 @@ from liftbridge.backup import state
 from liftbridge.backup.description import definition_of, settings_in_effect, subjects_of
 from liftbridge.backup.kinds import StateStores, kind_of
 from liftbridge.backup.state import ExportedStream, ItemKey
+from liftbridge.broker.config.partition_settings import in_effect
 from liftbridge.broker.internal_streams.cursors import SWITCH_ON
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.mirrors.creation import Creation
@@ -156,10 +157,8 @@ class Follower:
 
     async def _copy(self, source: SourceStream, stores: StateStores) -> None:
         exported = await source.export()
-        if exported.problem:
-            raise _stale(f"source {source.source.name} cannot read it: {exported.problem}")
         followed = self._followed(exported)
-        # Each step is tried, so that a missing right for the dead letters holds up no erasure.
+        # Each step is tried, so that dead letters or cursors that cannot be read hold up no erasure.
         failures = list[MirrorError]()
         letters_end = max((item.queue.letters_end for item in exported.items), default=0)
         try:
@@ -171,6 +170,8 @@ class Follower:
             failures.append(error)
         ends = await self._services.ends.of(self._stream()) if exported.items or self._imported else {}
         state_ns, complete = await self._import(stores, exported, ends, with_letters=not failures)
+        if exported.problem:
+            failures.append(_stale(f"source {source.source.name} cannot read all of it: {exported.problem}"))
         if complete and not failures:
             self._target.progress.state_ns = max(self._target.progress.state_ns, state_ns)
         followed = replace(
@@ -188,9 +189,14 @@ class Follower:
         stream, description = self._stream(), exported.description
         subjects, followed = subjects_of(description), self._target.mirror().followed
         if followed is None:
-            # An older version has created the mirror. Where it differs, either side may have been edited.
-            theirs = self._services.creation.carried(description, StreamSettings())
-            own = {name for name, value in stream.settings.given().items() if value != getattr(theirs, name)}
+            # An older version has created the mirror. Where it differs, either side may have been edited, or
+            # the operator relies on the defaults here. A shorter retention would delete messages unasked.
+            theirs = self._services.creation.carried(description, StreamSettings()).given()
+            wanted = settings_in_effect(description).given() | theirs
+            ours = in_effect(stream, self._target.partition.settings).given()
+            own = {name for name, value in ours.items() if value != wanted.get(name)}
+            if stream.settings.encryption is None:
+                own.discard("encryption")  # nobody has chosen plain text
             followed = Followed(own=frozenset(own if stream.subject == subjects[0] else {*own, OWN_SUBJECTS}))
         return replace(followed, subjects=subjects, all_state=description.has_all_state)
 
@@ -215,7 +221,9 @@ class Follower:
         partitions = range(definition_of(exported.description).partitions)
         has_cursors = CURSORS_STREAM in self._controller.state.streams
         before = self._imported if self._imported is not None else await _own_state(stores, stream)
-        wanted, state_ns, complete = {}, exported.description.state_time, True
+        # What an incomplete export lacks was not deleted.
+        wanted = dict(before) if exported.problem else {}
+        state_ns, complete = exported.description.state_time, True
         for key, item in state.by_key(exported.items).items():
             kind = kind_of(item)
             if kind is None or (kind.of_consumers and not has_cursors):

@@ -117,7 +117,8 @@ class Promotion:
         result = await self._copy_state(stream, deadline if goals else None)
         if (dead := self._dead_letters(stream)) is not None and not mirror_of(dead).stopped:
             seconds, goals = max(LEADERS_TIMEOUT, deadline - trio.current_time()), {}
-            if catch_up_seconds > 0 and not result.problem:
+            is_in_source = (mirror_of(self._current(stream)).followed or Followed()).dead_letters
+            if catch_up_seconds > 0 and is_in_source and not result.problem:
                 goals = await self._source_ends(dead)
             await self._wait_for_ends(dead, goals, seconds, _STILL_COPIES)
         return [result.problem] if result.lasting else []
