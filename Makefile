@@ -20,7 +20,7 @@ help:
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
 	@echo "make test    run the tests"
 	@echo "make test-fast  run those that start no processes and are not marked slow, in two minutes"
-	@echo "make test-long  upgrade and roll back a cluster of each released version, at each stage"
+	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
 	@echo "make mutants  change MUTANTS='liftbridge.raft.quorum.*' in many ways; the tests must notice (docs/testing.md)"
 	@echo "make torture kills, disk errors and losses of power under the log, for long (docs/testing.md)"
 	@echo "make sim     run clusters under simulated faults, SEEDS=10000 of them, KIND=consensus for the core alone (docs/testing.md)"
@@ -79,6 +79,7 @@ test-fast: $(VENV)/.test
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: $(VENV)/.test
 	$(BIN)/python -m pytest tests/clustering/test_rollback.py
+	$(BIN)/python -m pytest -m soak
 
 MUTANTS ?= liftbridge.raft.*
 mutants: $(VENV)/.test

@@ -5,15 +5,17 @@ from __future__ import annotations
 import sys
 
 import pytest
+from rounds import soak
 
 from chaos.chaos import Chaos
 from chaos.network import Network
 
-SECONDS = 45.0
+SECONDS = soak(20.0, 45.0)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc")
 @pytest.mark.timeout(300)
+@pytest.mark.soak
 def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
     network = Network(tmp_path, 3, {"streams.sync.policy": "always"})
     with network:

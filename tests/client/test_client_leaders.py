@@ -14,7 +14,7 @@ from calls import TIMEOUT, create, fresh, read_all
 from client_support import both_backends, in_thread, run
 from harness import Server
 from relay import Relay
-from servers import Servers
+from servers import NO_FAILOVER, Servers
 
 import liftbridge.client as lc
 from liftbridge.client import leaders
@@ -62,6 +62,7 @@ def running(tmp_path_factory):
     with contextlib.ExitStack() as stack:
         relays = {f"s{number}": stack.enter_context(Relay()) for number in range(3)}
         config = {
+            **NO_FAILOVER,
             "external.addresses": [f"{name}={relay.address}" for name, relay in relays.items()],
             "streams.sync.policy": "never",
         }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from calls import create, fresh
 from client_support import both_backends, run
-from servers import Servers, described
+from servers import NO_FAILOVER, Servers, described
 
 import liftbridge.client as lc
 
@@ -13,7 +13,7 @@ import liftbridge.client as lc
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
     """Three servers, none of them drained between two tests."""
-    with Servers(tmp_path_factory.mktemp("operators"), 3) as servers:
+    with Servers(tmp_path_factory.mktemp("operators"), 3, NO_FAILOVER) as servers:
         yield servers
 
 

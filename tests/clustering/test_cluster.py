@@ -21,7 +21,7 @@ from calls import (
     refused,
 )
 from harness import freeze
-from servers import Servers, described, metadata, until, values
+from servers import NO_FAILOVER, Servers, described, metadata, until, values
 
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Ack
@@ -31,6 +31,13 @@ from liftbridge.proto.api_pb2 import Ack
 def three(tmp_path):
     """Three servers."""
     with Servers(tmp_path, 3) as servers:
+        yield servers
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    """Three servers for the tests that stop none, and need only a stream of their own."""
+    with Servers(tmp_path_factory.mktemp("shared"), 3, NO_FAILOVER) as servers:
         yield servers
 
 
@@ -65,24 +72,24 @@ def test_every_server_answers_equally(three):
     until(lambda: not metadata(first).streamMetadata and not metadata(second).streamMetadata)
 
 
-def test_every_server_lists_all_servers(three):
-    addresses = {(f"s{number}", "127.0.0.1", server.grpc_port) for number, server in enumerate(three.all)}
-    for server in three.all:
+def test_every_server_lists_all_servers(shared):
+    addresses = {(f"s{number}", "127.0.0.1", server.grpc_port) for number, server in enumerate(shared.all)}
+    for server in shared.all:
         assert {(each.id, each.host, each.port) for each in metadata(server.api()).brokers} == addresses
 
 
-def test_follower_names_the_leader(three):
-    api = three.any_api()
-    create(api, "orders", replicationFactor=3)
-    leader = three.leader_of("orders")
-    for server in three.all:
+def test_follower_names_the_leader(shared):
+    api = shared.any_api()
+    name = create(api, replicationFactor=3)
+    leader = shared.leader_of(name)
+    for server in shared.all:
         if server is not leader:
-            call = server.api().Subscribe(api_pb2.SubscribeRequest(stream="orders"), timeout=TIMEOUT)
+            call = server.api().Subscribe(api_pb2.SubscribeRequest(stream=name), timeout=TIMEOUT)
             with refused(grpc.StatusCode.FAILED_PRECONDITION, "Server not partition leader"):
                 next(call)
             with refused(grpc.StatusCode.FAILED_PRECONDITION, f"'{leader.server_id}' leads"):
                 server.api().FetchPartitionMetadata(
-                    api_pb2.FetchPartitionMetadataRequest(stream="orders"), timeout=TIMEOUT
+                    api_pb2.FetchPartitionMetadataRequest(stream=name), timeout=TIMEOUT
                 )
 
 
@@ -239,15 +246,15 @@ def test_returning_server_catches_up(three):
     assert sum(each.stat().st_size for each in (directory / "0").glob("*.log")) > 5000 * 100
 
 
-def test_in_sync_replica_can_be_read_on_request(three):
-    create(three.any_api(), "orders", replicationFactor=2)
+def test_in_sync_replica_can_be_read_on_request(shared):
+    name = create(shared.any_api(), replicationFactor=2)
     wanted = [b"%d" % number for number in range(100)]
-    publish_many(three.any_api(), "orders", wanted, ackPolicy=api_pb2.ALL)
-    isr = described(three.any_api(), "orders").isr
-    for server in three.all:
-        request = api_pb2.SubscribeRequest(stream="orders", readISRReplica=True, startPosition="EARLIEST")
+    publish_many(shared.any_api(), name, wanted, ackPolicy=api_pb2.ALL)
+    isr = described(shared.any_api(), name).isr
+    for server in shared.all:
+        request = api_pb2.SubscribeRequest(stream=name, readISRReplica=True, startPosition="EARLIEST")
         if server.server_id in isr:
-            assert values(server.api(), "orders", 100, readISRReplica=True) == wanted
+            assert values(server.api(), name, 100, readISRReplica=True) == wanted
             request.startPosition, request.reverse = api_pb2.LATEST, True
             call = server.api().Subscribe(request, timeout=TIMEOUT)
             next(call)
@@ -256,40 +263,40 @@ def test_in_sync_replica_can_be_read_on_request(three):
         else:
             with refused(grpc.StatusCode.FAILED_PRECONDITION, "Server not partition leader"):
                 next(server.api().Subscribe(request, timeout=TIMEOUT))
-    follower = next(three.named(each) for each in isr if three.named(each) is not three.leader_of("orders"))
+    follower = next(shared.named(each) for each in isr if shared.named(each) is not shared.leader_of(name))
     group = api_pb2.Consumer(groupId="g", consumerId="c")
-    request = api_pb2.SubscribeRequest(stream="orders", readISRReplica=True, consumer=group)
+    request = api_pb2.SubscribeRequest(stream=name, readISRReplica=True, consumer=group)
     with refused(grpc.StatusCode.INVALID_ARGUMENT):
         next(follower.api().Subscribe(request, timeout=TIMEOUT))
 
 
-def test_reader_of_a_follower_gets_committed_messages(three):
-    create(three.any_api(), "orders", replicationFactor=3)
-    leader = three.leader_of("orders")
-    follower = next(server for server in three.all if server is not leader)
+def test_reader_of_a_follower_gets_committed_messages(shared):
+    name = create(shared.any_api(), replicationFactor=3)
+    leader = shared.leader_of(name)
+    follower = next(server for server in shared.all if server is not leader)
     call = follower.api().Subscribe(
-        api_pb2.SubscribeRequest(stream="orders", readISRReplica=True, startPosition="EARLIEST"),
+        api_pb2.SubscribeRequest(stream=name, readISRReplica=True, startPosition="EARLIEST"),
         timeout=TIMEOUT,
     )
     next(call)
     for number in range(20):
-        acked(leader.api(), "orders", b"%d" % number)
+        acked(leader.api(), name, b"%d" % number)
         assert next(call).value == b"%d" % number
     call.cancel()
 
 
-def test_reader_that_continues_on_a_lagging_replica_gets_nothing_twice(three):
-    create(three.any_api(), "orders", replicationFactor=3)
-    leader = three.leader_of("orders")
-    follower = next(server for server in three.all if server is not leader)
-    acked(leader.api(), "orders", b"0")
-    until(lambda: values(follower.api(), "orders", 1, readISRReplica=True))
+def test_reader_that_continues_on_a_lagging_replica_gets_nothing_twice(shared):
+    name = create(shared.any_api(), replicationFactor=3)
+    leader = shared.leader_of(name)
+    follower = next(server for server in shared.all if server is not leader)
+    acked(leader.api(), name, b"0")
+    until(lambda: values(follower.api(), name, 1, readISRReplica=True))
     request = api_pb2.SubscribeRequest(
-        stream="orders", readISRReplica=True, startPosition=api_pb2.OFFSET, startOffset=3
+        stream=name, readISRReplica=True, startPosition=api_pb2.OFFSET, startOffset=3
     )
     call = follower.api().Subscribe(request, timeout=TIMEOUT)
     next(call)
     for number in range(1, 5):
-        acked(leader.api(), "orders", b"%d" % number)
+        acked(leader.api(), name, b"%d" % number)
     assert next(call).value == b"3"
     call.cancel()

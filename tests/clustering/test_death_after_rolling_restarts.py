@@ -8,6 +8,7 @@ import threading
 import pytest
 from calls import TIMEOUT, create
 from operating import Operator
+from rounds import soak
 from servers import Servers, metadata, until
 from traffic import STREAM, Traffic, findings
 
@@ -15,7 +16,7 @@ import liftbridge.client as lc
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
-ROUNDS = 2
+ROUNDS = soak(1, 2)
 MORE = 20
 CONFIG = {"cursors.stream.partitions": 1, "cursors.stream.auto.pause.time": "1s"}
 
@@ -53,6 +54,7 @@ def is_well(servers: Servers) -> bool:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.soak
 def test_any_server_may_die_after_rolling_restarts(tmp_path):
     """Busy, idle and paused streams, cursors and groups go on each time."""
     with Servers(tmp_path, 3, CONFIG) as servers:

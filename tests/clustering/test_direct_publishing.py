@@ -6,14 +6,14 @@ import itertools
 
 import pytest
 from calls import TIMEOUT, NatsClient, create, publish
-from servers import Servers, until, values
+from servers import NO_FAILOVER, Servers, until, values
 
 from liftbridge.proto import api_pb2
 
 
 @pytest.fixture
 def three(tmp_path):
-    with Servers(tmp_path, 3) as servers:
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
         yield servers
 
 

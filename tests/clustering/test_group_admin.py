@@ -8,14 +8,16 @@ import pytest
 import released
 from calls import TIMEOUT, create, publish_many
 from operating import Operator
-from servers import Servers, described, until
+from servers import NO_FAILOVER, Servers, described, until
 
 from liftbridge.proto import api_pb2
 
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
-    with Servers(tmp_path_factory.mktemp("groups"), 2, {"cursors.stream.partitions": 4}) as servers:
+    with Servers(
+        tmp_path_factory.mktemp("groups"), 2, {**NO_FAILOVER, "cursors.stream.partitions": 4}
+    ) as servers:
         yield servers
 
 

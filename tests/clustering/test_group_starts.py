@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from calls import TIMEOUT, create, publish_many, until
-from servers import Servers
+from servers import NO_FAILOVER, Servers
 
 from liftbridge.proto import api_pb2
 
@@ -16,7 +16,7 @@ def test_start_never_replaces_a_position(tmp_path):
     """The coordinator decides late where the group begins. A member has handled messages meanwhile."""
     go = tmp_path / "go"
     asked = go.with_suffix(".asked")
-    servers = Servers(tmp_path, 2, {"cursors.stream.partitions": 1})
+    servers = Servers(tmp_path, 2, {**NO_FAILOVER, "cursors.stream.partitions": 1})
     for server in servers.all:
         server.prefix = (sys.executable, str(Path(__file__).with_name("late_offsets.py")))
         server.environment = {"LATE_OFFSETS": str(go)}

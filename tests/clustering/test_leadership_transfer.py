@@ -17,7 +17,8 @@ from calls import create
 from harness import freeze
 from operating import Operator
 from publishers import Publishers, all_stored_once
-from servers import Servers, described, until, values
+from rounds import soak
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.proto import api_pb2
 
@@ -25,7 +26,7 @@ from liftbridge.proto import api_pb2
 @pytest.fixture
 def four(tmp_path):
     """Four servers: one that clients are connected to, and three to be stopped."""
-    with Servers(tmp_path, 4) as servers:
+    with Servers(tmp_path, 4, NO_FAILOVER) as servers:
         yield servers
 
 
@@ -73,8 +74,7 @@ def test_stopping_server_waits_for_a_slow_replica(four):
         leader = four.leader_of("orders")
         slow = next(server for server in four.all[:3] if server is not leader)
         freeze(slow.pid)
-        # Longer than a leader waits that does not stop, and far from the three seconds of a session: who is
-        # taken for dead loses what it is about to lead.
+        # Longer than a leader waits that does not stop.
         going_on = threading.Timer(1.6, os.kill, (slow.pid, signal.SIGCONT))
         going_on.start()
         assert leader.stop() == 0
@@ -118,7 +118,7 @@ def test_repeated_transfer_request_refuses_no_message(four):
 
 def test_new_leader_takes_over_before_it_transfers_again(tmp_path):
     """It first stores and commits the messages held by its predecessor."""
-    servers = Servers(tmp_path, 3)
+    servers = Servers(tmp_path, 3, NO_FAILOVER)
     for server in servers.all:
         server.prefix = (sys.executable, str(Path(__file__).with_name("slow_new_leader.py")))
     with servers:
@@ -136,6 +136,7 @@ def test_new_leader_takes_over_before_it_transfers_again(tmp_path):
         all_stored_once(servers, publishers)
 
 
+@pytest.mark.soak
 def test_concurrent_transfer_requests_cause_one_transfer(four):
     """Operators want the same leader while the partition changes, so that one of them is refused: its end
     must not have the old leader go on in the middle of the other's."""
@@ -143,7 +144,7 @@ def test_concurrent_transfer_requests_cause_one_transfer(four):
     create(api, "orders", replicationFactor=4)
     replicas = list(described(api, "orders").replicas)
     with Publishers(api, four.nats.url, "orders") as publishers, ThreadPoolExecutor(4) as threads:
-        for number in range(20):
+        for number in range(soak(8, 20)):
             leader, order = replicas[number % 4], replicas[number % 4 :] + replicas[: number % 4]
             asked = [
                 threads.submit(operator.ElectLeaders, stream="orders", leader=leader)

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 from calls import create
-from servers import Servers, described, until, values
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.client import AckPolicy, sync
 
@@ -16,7 +16,7 @@ BATCH = 20
 
 @pytest.fixture
 def three(tmp_path):
-    with Servers(tmp_path, 3) as servers:
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
         yield servers
 
 

@@ -6,7 +6,7 @@ import grpc
 import pytest
 from calls import TIMEOUT, create
 from operating import Operator
-from servers import Servers, described, until
+from servers import NO_FAILOVER, Servers, described, until
 
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
@@ -14,7 +14,7 @@ from liftbridge.proto import api_pb2
 
 @pytest.fixture
 def three(tmp_path):
-    with Servers(tmp_path, 3) as servers:
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
         yield servers
 
 

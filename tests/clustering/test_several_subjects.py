@@ -5,13 +5,13 @@ import released
 from calls import create, publish_by_nats, until
 from operating import Operator
 from publishers import Publishers, all_stored_once
-from servers import Servers, described
+from servers import NO_FAILOVER, Servers, described
 
 from liftbridge.client import RpcError, UnsupportedError, sync
 
 
 def test_transfers_and_edits_store_each_message_once(tmp_path):
-    with Servers(tmp_path, 3) as servers, sync.connect(servers[0].address) as client:
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers, sync.connect(servers[0].address) as client:
         api = servers[0].api()
         # Publishers of NATS use the subject `orders`, which always matches one or two of the subjects.
         create(api, "orders", "shop.orders", moreSubjects=["orders", "shop.*"], replicationFactor=3)

@@ -5,6 +5,7 @@ in every order that file systems allow (`disk/powerloss.py`). What is left is op
 """
 
 import errno
+import itertools
 import random
 import shutil
 
@@ -14,6 +15,7 @@ from disk.machine import CALLS, CHANGES, Action, plan
 from disk.powerloss import Disk, Kind, Order, materialise
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import OPTIONS, random_script
+from rounds import soak
 
 
 def each_synced(script):
@@ -117,10 +119,16 @@ def test_synced_records_survive_power_loss(machine, scratch, profile, order):
 
 
 AGAIN = [("open", 0), ("append", 3), ("append", 9), ("append", 2), ("open", 0), ("append", 5)]
+# Each profile and each order at least once. The test above has all combinations.
+SOME_CASES = [
+    pytest.param(profile, order, id=f"{profile}, {order.value}")
+    for profile, order in zip(PROFILES, itertools.cycle(Order), strict=False)
+]
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(100 * ROUNDS + 20)
-@pytest.mark.parametrize(("profile", "order"), CASES)
+@pytest.mark.parametrize(("profile", "order"), CASES if ROUNDS > 1 else soak(SOME_CASES, CASES))
 def test_synced_records_survive_power_loss_during_recovery(machine, scratch, profile, order):
     """The power fails a second time while the log is opened and used."""
     print_seed()

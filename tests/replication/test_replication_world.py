@@ -6,7 +6,7 @@ import pytest
 from histories import History
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
-from rounds import ROUNDS, examples
+from rounds import ROUNDS, examples, soak
 from world import BROKERS, MAX_LAG, World
 
 from liftbridge.metadata.broker_operations import Ended
@@ -169,8 +169,9 @@ TestReplication.settings = examples(50, 60)
 
 
 @pytest.mark.parametrize(
-    "first", [0, *(pytest.param(first, marks=pytest.mark.slow) for first in range(40, 400, 40))]
+    "first", [0, *(pytest.param(first, marks=pytest.mark.slow) for first in range(40, soak(120, 400), 40))]
 )
+@pytest.mark.soak
 def test_long_histories_keep_the_invariants(first: int) -> None:
     for seed in range(first, first + 40):
         history = History(seed)

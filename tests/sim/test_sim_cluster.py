@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from rounds import soak
 
 from liftbridge.metadata.controller_decisions import Control
 from liftbridge.replication.follower import Follower
@@ -17,7 +18,7 @@ from liftbridge.sim.cluster_plots import PLOTS
 from liftbridge.sim.seeds import Sum, profile_of, runs
 
 SEEDS = 12  # in a part
-PARTS = 5  # of each profile
+PARTS = soak(1, 5)  # of each profile
 # How many of them are told apart at least: else all would be well because nothing happens.
 LEADERS = {"network": 1.2, "failover": 1.3}
 
@@ -25,6 +26,7 @@ LEADERS = {"network": 1.2, "failover": 1.3}
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.soak
 def test_simulated_clusters_keep_the_invariants(profile, part):
     total = Sum()
     for result in runs("cluster", 100_000 + part * SEEDS, SEEDS, profile):
