@@ -10,12 +10,15 @@ from datetime import timedelta
 
 import pytest
 import released
+from calls import TIMEOUT
 from cli_support import cli
 from harness import Server
+from queue_calls import Worker
 from servers import Servers, until
 
 from liftbridge import __version__
 from liftbridge.client import AckPolicy, RpcError, sync
+from liftbridge.proto import api_pb2
 
 pytestmark = pytest.mark.timeout(900)  # the released versions may have to be built first
 
@@ -62,6 +65,9 @@ def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
         sent = [b"%d" % number for number in range(300)]
         for value in sent:
             client.publish("new", value, headers={"Nats-Msg-Id": value}, ack_policy=AckPolicy.ALL)
+        # A client may send numbers unasked, and so may another cluster on the same NATS subject.
+        numbered = api_pb2.PublishRequest(stream="s", value=b"numbered", producer=7, ackPolicy=api_pb2.ALL)
+        server.api().Publish(numbered, timeout=TIMEOUT)
         client.set_cursor("kept", "s", 0, 0)
         with client.consumer("group", streams=["s"], start="earliest") as consumer:
             next(consumer)
@@ -71,7 +77,7 @@ def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
         server.kill()
         server.environment = released.environment(released.RELEASES[version])
         server.start()
-        assert (values(client, "s"), values(client, "new")) == ([b"before"], sent)
+        assert (values(client, "s"), values(client, "new")) == ([b"before", b"numbered"], sent)
         assert client.fetch_cursor("kept", "s", 0) == 0
 
 
@@ -92,7 +98,8 @@ def test_request_for_a_new_feature_finishes_the_upgrade_unless_it_is_held(tmp_pa
         assert client.cluster.status().upgrade.held
         (server.data_dir / "upgrade").unlink()
         restart(server)
-        client.create_stream("two", ["a", "b"])
+        with Worker(server.api(), "s"):
+            pass
         assert client.cluster.status().upgrade.finished
         server.kill()
         released.assert_refuses(server, "0.2.0")
@@ -126,6 +133,17 @@ def test_directory_of_the_last_release_keeps_out_the_ones_before_it(tmp_path):
         server.environment = released.environment(released.RELEASES["0.3.0"])
         server.start()
         assert values(client, "s") == [b"before"]
+
+
+def test_work_queue_of_the_last_release_continues_after_a_rollback(tmp_path):
+    with started_with(tmp_path, "0.3.0") as (server, client):
+        for offset, version in enumerate((None, "0.3.0", None)):
+            with Worker(server.api(), "s") as worker:
+                assert worker.offsets(1) == [offset]
+                worker.settle(done=[offset])
+            client.publish("s", b"next")
+            restart(server, version)
+        assert client.cluster.status().upgrade.rollback_version == "0.3.0"
 
 
 def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):

@@ -123,12 +123,16 @@ def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
         status = Operator(servers[0]).Status().upgrade
         assert status.rollback_version == ("" if stage == "finished" else version)
 
-        stop(upgraded, how)
         if stage == "finished":
+            stop(upgraded, how)
             for server in upgraded:
                 released.assert_refuses(server, version)
         else:
-            start(upgraded, old)
+            # A planned rollback takes one server at a time. A crash takes all.
+            for group in [[server] for server in upgraded] if how == "stop" else [upgraded]:
+                load.wait()
+                stop(group, how)
+                start(group, old)
             load.check()
             stop(servers.all, how)
 

@@ -17,7 +17,7 @@ from liftbridge.metadata.broker_operations import (
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.features import FEATURE_LEVEL
 from liftbridge.metadata.model import StreamSettings
-from liftbridge.metadata.operations import DeleteStream, JoinGroup
+from liftbridge.metadata.operations import DeleteStream, FinishUpgrade, JoinGroup, decode
 from liftbridge.metadata.placement import Placement
 from liftbridge.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
@@ -130,3 +130,38 @@ def test_deletion_index_is_kept_when_every_broker_supports_it():
         state = cluster(**levels)
         assert state.permits(noted) is known
     refuses(cluster(a=2, b=1), noted, "broker 'b' runs a version")
+
+
+def upgrade(state: ClusterState, broker: str, level: int) -> None:
+    apply(state, RegisterBroker(broker, uuid.UUID(int=100 + state.applied_index), feature_level=level))
+
+
+@pytest.mark.parametrize("previous", [1, 3, 4])
+def test_only_the_level_of_the_previous_release_is_usable_until_the_upgrade_is_finished(previous):
+    state = cluster(a=previous, b=previous)
+    finish = decode(FinishUpgrade(FEATURE_LEVEL).encode())
+    upgrade(state, "a", FEATURE_LEVEL)
+    refuses(state, finish, "broker 'b' runs a version")
+    upgrade(state, "b", FEATURE_LEVEL)
+    upgraded = state.applied_index
+    upgrade(state, "a", FEATURE_LEVEL)  # a restart
+    for each in (copy_of(state), state):
+        assert (each.usable_level, each.upgraded_index, each.in_effect(1)) == (previous, upgraded, False)
+        assert each.permits(JoinGroup("g", "c", ("s",), "a", "instance")) is (previous == 4)
+        apply(each, finish)
+        assert each.in_effect(FEATURE_LEVEL) and each.usable_level == FEATURE_LEVEL
+        refuses(each, RegisterBroker("b", uuid.uuid4(), feature_level=previous), "uses feature level")
+
+
+def test_upgrade_after_a_rollback_is_a_new_one():
+    state = cluster(a=3)
+    for level in (FEATURE_LEVEL, 3, FEATURE_LEVEL):
+        upgrade(state, "a", level)
+    assert (state.usable_level, state.upgraded_index) == (3, state.applied_index)
+
+
+def test_removal_of_the_last_old_broker_does_not_finish_the_upgrade():
+    state = cluster(a=3, b=3)
+    upgrade(state, "a", FEATURE_LEVEL)
+    apply(state, UnregisterBroker("b", state.brokers["b"].epoch))
+    assert (state.usable_level, state.upgraded_index) == (3, state.applied_index)

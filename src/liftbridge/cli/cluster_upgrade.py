@@ -15,8 +15,7 @@ from liftbridge.cli.output import Output, listed, plain
 from liftbridge.cli.session import Parser, add_call
 
 if TYPE_CHECKING:
-    from liftbridge.client import BrokerStatus
-    from liftbridge.client.cluster_upgrades import UpgradeStatus
+    from liftbridge.client import BrokerStatus, UpgradeStatus
 
 
 def add_upgrade(actions: argparse._SubParsersAction[Parser]) -> None:

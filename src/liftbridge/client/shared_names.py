@@ -41,6 +41,7 @@ from liftbridge.client.cluster_streams import (
     StreamDescription,
     StreamSettings,
 )
+from liftbridge.client.cluster_upgrades import UpgradeStatus
 from liftbridge.client.options import Options
 from liftbridge.client.partitioners import Partitioner, RoundRobin, by_key, partition_of_key
 from liftbridge.client.queues.delays import delayed
@@ -94,6 +95,7 @@ __all__ = [
     "EventTimestamps",
     "GroupInfo",
     "ClusterStatus",
+    "UpgradeStatus",
     "BrokerStatus",
     "ReachedQuota",
     "BrokerState",
