@@ -21,11 +21,13 @@ from liftbridge.metadata.broker_operations import (
     WithdrawReplicas,
 )
 from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.features import FEATURE_LEVEL
 from liftbridge.metadata.model import Guarantees, StreamSettings
 from liftbridge.metadata.operations import (
     AddPartitions,
     CreateStream,
     DeleteStream,
+    FinishUpgrade,
     JoinGroup,
     LeaveGroup,
     Operation,
@@ -230,6 +232,7 @@ of_replicas = (
     )
 )
 balances = st.builds(Balance, st.booleans())
+finishes = st.builds(FinishUpgrade, st.just(FEATURE_LEVEL))
 consumers = st.sampled_from(("c1", "c2"))
 of_groups = st.builds(
     JoinGroup,
@@ -248,6 +251,7 @@ histories = st.lists(
     | additions
     | deletes
     | deletes_by_name
+    | finishes
     | edits
     | purges
     | erasures

@@ -158,11 +158,9 @@ def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
         assert "older release" in cli(third, "cluster", "upgrade", "finish", status=1).err
         restart(first)
         restart(second)
-        with pytest.raises(RpcError, match="an operator holds it"):
-            client.create_stream("two", ["a", "b"])
-        # The only server that knows of the hold is down.
+        first.wait_log("all servers run")
         assert third.stop() == 0
-        with pytest.raises(RpcError, match="no answer from s2"):
+        with pytest.raises(RpcError, match="an operator holds it"):
             client.create_stream("two", ["a", "b"])
         until(lambda: client.cluster.status().broker("s2").state.value == "fenced")
         cli(first, "cluster", "upgrade", "finish")
@@ -170,6 +168,24 @@ def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
         third.start()
         third.kill()
         released.assert_refuses(third, "0.2.0")
+
+
+def test_only_an_operator_finishes_while_a_server_is_down(tmp_path):
+    servers = Servers(tmp_path, 2)
+    for server in servers.all:
+        server.environment = released.environment(released.RELEASES["0.2.0"])
+    first, second = servers.all
+    with servers, sync.connect(first.address) as client:
+        restart(second)
+        assert second.stop() == 0
+        for server in servers.all:
+            server.config["clustering.upgrade.finish.delay"] = "100ms"
+        restart(first)
+        with pytest.raises(RpcError, match="no answer from s1"):
+            client.create_stream("two", ["a", "b"])
+        assert client.cluster.status().upgrade.rollback_version == "0.2.0"
+        second.start()
+        until(lambda: client.cluster.status().upgrade.finished)
 
 
 def test_interrupted_finish_is_resumed(tmp_path):

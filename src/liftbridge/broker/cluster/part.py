@@ -82,7 +82,11 @@ class Metadata(Part):
             )
         )
         self.tasks.start_soon(self._nats_paths.run)
-        self.tasks.start_soon(self.upgrade.run)
+        self.tasks.start_soon(self._run_upgrade)
+
+    async def _run_upgrade(self) -> None:
+        await self.cluster.sessions.wait_active()  # before that, the metadata may be outdated
+        await self.upgrade.run()
 
     async def close(self) -> None:
         if self._is_open:

@@ -131,8 +131,8 @@ class UpgradeManager:
             return
         if outdated := self._outdated():
             raise _refusal(
-                f"the upgrade cannot be finished while {', '.join(outdated)} run an older release; upgrade "
-                "them first, or remove those that are gone for good with `liftbridge cluster remove`"
+                f"the upgrade cannot be finished while an older release runs on {', '.join(outdated)}; upgrade "
+                "every server first, or use `liftbridge cluster remove` for one that is gone for good"
             )
         reports = await self._reports()
         if silent := [each.id for each in self._brokers() if each.alive and each.id not in reports]:
@@ -176,7 +176,7 @@ class UpgradeManager:
         return f"there is no answer from {', '.join(silent)}" if silent else ""
 
     async def run(self) -> None:
-        """Finish the upgrade when it is due. Returns when it is finished."""
+        """Finish the upgrade when it is due, and then return. This server has to be an active member."""
         was_open, logged = not self._finished, ""
         while not self._finished:
             try:
@@ -186,18 +186,19 @@ class UpgradeManager:
                 if error.text != logged:
                     logger.warning("%s", logged := error.text)
             await trio.sleep(POLL_INTERVAL)
-        if was_open and self._progress != _Progress():
+        if was_open:
             logger.info("the upgrade to liftbridge %s is finished; a rollback is not possible", __version__)
         with suppress(OSError):
             await trio.Path(self._data_dir / UPGRADE_FILE).unlink()
 
     async def _note_upgrade(self) -> None:
-        """Start the delay when the last server has been upgraded."""
+        """When the last server has been upgraded, start the delay and adopt the hold of any other server."""
         index = self._state.upgraded_index
-        if not self._brokers() or self._outdated() or index == self._progress.index:
+        if self._outdated() or index == self._progress.index or self._format >= FEATURE_LEVEL:
             return
+        held = any(report.held for report in (await self._reports()).values())
         async with self._lock:
-            await self._store_progress(replace(self._progress, index=index, since=time.time()))
+            await self._store_progress(_Progress(held or self._progress.held, index, time.time()))
         logger.info(
             "all servers run liftbridge %s, and a rollback is possible until the upgrade is finished; "
             "`liftbridge cluster status` shows when that happens",
@@ -207,7 +208,7 @@ class UpgradeManager:
     async def _finish_if_due(self) -> None:
         own = self._report()
         is_due = self._controller.is_leader and not own.held and not own.remaining_seconds
-        if not (is_due or _any_sealed([own])) or not self._brokers() or self._outdated():
+        if not (is_due or _any_sealed([own])) or self._outdated():
             return
         reports = await self._reports()
         if _any_sealed(reports.values()):
