@@ -131,8 +131,8 @@ class UpgradeManager:
             return
         if outdated := self._outdated():
             raise _refusal(
-                f"the upgrade cannot be finished while an older release runs on {', '.join(outdated)}; upgrade "
-                "every server first, or use `liftbridge cluster remove` for one that is gone for good"
+                f"the upgrade cannot be finished while an older release runs on {', '.join(outdated)}; "
+                "upgrade every server first, or use `liftbridge cluster remove` for one that is gone for good"
             )
         reports = await self._reports()
         if silent := [each.id for each in self._brokers() if each.alive and each.id not in reports]:
