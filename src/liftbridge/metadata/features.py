@@ -70,7 +70,7 @@ _GUARANTEES = {
 _FEATURES = {
     3: "editing and purging streams",
     4: "deduplication by message id, work queues, mirrors, erasing messages, several subjects per stream",
-    5: "the additions of 0.4.0 to work queues, mirrors and restores",
+    5: "pausing and seeking queues, actions on single jobs, restoring queues, mirrors that follow consumers",
 }
 
 # Every version supports the operations that are not listed.
