@@ -146,6 +146,22 @@ def test_work_queue_of_the_last_release_continues_after_a_rollback(tmp_path):
         assert client.cluster.status().upgrade.rollback_version == "0.3.0"
 
 
+def test_restore_of_a_queue_finishes_the_upgrade_unless_it_is_held(tmp_path):
+    backup = str(tmp_path / "s.backup")
+    with started_with(tmp_path, "0.3.0") as (server, client):
+        with Worker(server.api(), "s") as worker:
+            worker.settle(done=worker.offsets(1))
+        restart(server)
+        cli(server, "backup", "s", "-o", backup)
+        client.cluster.hold_upgrade()
+        assert "an operator holds it" in cli(server, "restore", backup, "--as", "held").err
+        assert not client.cluster.status().upgrade.finished
+        (server.data_dir / "upgrade").unlink()
+        restart(server)
+        assert "left out" not in cli(server, "restore", backup, "--as", "whole").err
+        assert client.cluster.status().upgrade.finished
+
+
 def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
     servers = Servers(tmp_path, 3)
     for server in servers.all:

@@ -70,7 +70,8 @@ _GUARANTEES = {
 _FEATURES = {
     3: "editing and purging streams",
     4: "deduplication by message id, work queues, mirrors, erasing messages, several subjects per stream",
-    5: "pausing and seeking queues, actions on single jobs, restoring queues, mirrors that follow consumers",
+    5: "pausing, moving and restoring queues, delayed jobs without a limit, mirrors that copy consumer "
+    "state, settings and erasures",
 }
 
 # Every version supports the operations that are not listed.

@@ -85,6 +85,7 @@ class Restoring:
         """`describe` returns the offsets of partitions, whichever server leads them."""
         self._config = parts.config
         self._controller = parts[Metadata].controller
+        self._upgrade = parts[Metadata].upgrade
         self._streams = parts[Partitions].streams
         self._readiness = parts[Partitions].readiness
         self._pausing = parts[Partitions].pausing
@@ -156,8 +157,8 @@ class Restoring:
             replication_factor=self._replicas(definition),
             max_request_bytes=self._config.limits.request_max_bytes,
         )
-        if not self._controller.state.in_effect(FOLLOWING_LEVEL):
-            response.queues_refusal = "its upgrade is not finished; see `liftbridge cluster status`"
+        if request.has_queues:
+            response.queues_refusal = await self._upgrade.obstacle_to(FOLLOWING_LEVEL)
         return response
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:

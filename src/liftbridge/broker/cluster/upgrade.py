@@ -155,6 +155,15 @@ class UpgradeManager:
 
     # -- finishing without an operator
 
+    async def obstacle_to(self, level: int) -> str:
+        """Return why `Controller.require_level` would fail now, or "". This changes nothing."""
+        if level <= self._state.usable_level:
+            return ""
+        if outdated := [broker.id for broker in self._brokers() if broker.feature_level < level]:
+            return f"an older release runs on {', '.join(outdated)}"
+        obstacle = self._obstacle(await self._reports())
+        return obstacle and f"the upgrade is not finished, and {obstacle}; see `liftbridge cluster status`"
+
     async def _prepare(self, level: int, feature: str) -> None:
         """Seal the servers because a user has asked for a feature, unless the upgrade may be held."""
         reports = await self._reports()
