@@ -641,6 +641,8 @@ cdef class PartitionSink(Sink):
                 return self.add_duplicate(&envelope, subject, subject_length, first, now, True)
         if self.readonly or self.keeping:
             envelope.numbered.producer = 0  # it can be sent again
+        elif self.path is not None and not self.path.copies.enabled:
+            envelope.numbered.producer = 0  # the previous release would take the batch for damage
         if envelope.numbered.producer:
             place = self.known.find_number(envelope.numbered.producer, envelope.numbered.number)
             if place >= 0:

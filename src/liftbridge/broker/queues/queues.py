@@ -100,6 +100,8 @@ class Queues:
         if len(key[0]) + len(SUFFIX) > MAX_NAME_LENGTH:
             raise invalid(f"the name of stream {shown(key[0])} is too long to add {SUFFIX} for dead letters")
         partition, leading = await self.leaders.leading(*key[:2])
+        if create:
+            await self.leaders.controller.require_level(QUEUES_LEVEL, "work queues")
         fence = fence_of(partition, key[2])
         if not await self._may_load(partition, fence, create=create):
             return
