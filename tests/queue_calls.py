@@ -8,8 +8,9 @@ import threading
 from typing import Any
 
 import grpc
-from calls import TIMEOUT, RequestQueue, fresh, until
+from calls import TIMEOUT, RequestQueue, create, fresh, publish_many, until
 
+from liftbridge.proto import cluster_pb2
 from liftbridge.proto import queue_pb2 as pb
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Queue"]
@@ -37,6 +38,35 @@ def wait_figures(api: Any, stream: str, group: str = "g", **expected: Any) -> pb
         return [found] if not found.error and all(getattr(found, k) == v for k, v in expected.items()) else []
 
     return until(reached)[0]
+
+
+def filled(api, count, **fields):
+    stream = create(api, **fields)
+    publish_many(api, stream, [b"job %d" % number for number in range(count)])
+    return stream
+
+
+def fail(*offsets, **fields):
+    return [pb.Failure(offset=offset, **fields) for offset in offsets]
+
+
+def operate(api, method, request):
+    api.channel.unary_unary(f"/liftbridge.cluster.Cluster/{method}")(
+        request.SerializeToString(), timeout=TIMEOUT
+    )
+
+
+def purge_stream(api, stream):
+    operate(api, "PurgeStream", cluster_pb2.PurgeStreamRequest(stream=stream, everything=True))
+
+
+def problems(api: Any, cause: str) -> str:
+    """The problems of the servers with a cause, one in each line."""
+    status = api.channel.unary_unary("/liftbridge.cluster.Cluster/Status")(b"", timeout=TIMEOUT)
+    found = (
+        each for broker in cluster_pb2.StatusResponse.FromString(status).brokers for each in broker.problems
+    )
+    return "\n".join(f"{each.reason}; {each.advice}" for each in found if each.cause == cause)
 
 
 class Worker:

@@ -23,6 +23,15 @@ def jobs_in(
     frames: bytes,
 ) -> tuple[bytes, list[int], list[int], list[tuple[int, int, bytes | None, bytes | None]]]: ...
 def ttl_of(name: str, value: bytes) -> int: ...
+def deliver_at_of(value: bytes) -> int: ...
+def delay_of(value: bytes) -> int: ...
+def delay_refusal(message: bytes, stream: bytes, retention: int) -> str: ...
+
+class StoredDelays:
+    longest: int
+    offset: int
+    until: int
+    expiring_until: int
 
 class InboundStream:
     ended: bool
@@ -77,6 +86,8 @@ class Counts:
     duplicates: int
     copies_dropped: int
     total: Counts | None
+    delays: StoredDelays
+    has_delays: bool
     def __init__(self, total: Counts | None = None) -> None: ...
 
 MAX_UNCONFIRMED_BYTES: int
@@ -173,6 +184,7 @@ class StreamRoute:
     def mark(self, partition: int, *, readonly: bool, waiting: bool) -> None: ...
 
 class RouteTable:
+    retentions: dict[bytes, int] | None
     version: int
     def __init__(self, copies: CopyQueue | None = None) -> None: ...
     def put(self, route: StreamRoute) -> None: ...

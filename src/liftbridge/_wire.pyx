@@ -38,7 +38,8 @@ from cpython.ref cimport PyObject
 from libc.errno cimport EAGAIN, EINTR, errno
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memchr, memcmp, memcpy, memmove, memset, memset, strlen
+from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
+from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
 from liftbridge._log cimport (
     ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, NUMBER_UNKNOWN, BatchBuilder, KnownMessages,
@@ -98,6 +99,7 @@ include "native/wire_bytes.pxi"
 include "native/wire_turn.pxi"
 include "native/wire_poll.pxi"
 include "native/wire_ttl.pxi"
+include "native/wire_delays.pxi"
 include "native/wire_numbered.pxi"
 include "native/wire_direct.pxi"
 include "native/wire_envelope.pxi"

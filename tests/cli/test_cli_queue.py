@@ -37,14 +37,51 @@ def test_retry_and_purge_change_the_jobs(shared, client):
         assert "there is no queue of group 'g'" in cli(shared, "queue", action, *queue, status=3).err
 
 
+def test_single_jobs_are_listed_retried_and_dropped(shared, client):
+    name = with_jobs_in_each_state(client)
+    queue = (name, "--group", GROUP)
+    cells = cli(shared, "queue", "dead", *queue).out.rstrip("\n").split("\t")
+    assert cells[:3] + cells[4:] == ["0", "1", "1", "bad"]
+    assert cli(shared, "queue", "retry", *queue, "--offset", "1").out == "job 1 of partition 0 is sent back\n"
+    assert cli(shared, "queue", "retry", *queue, "--offset", "2").out == "job 2 of partition 0 is due now\n"
+    assert cli(shared, "queue", "drop", *queue, "--offset", "4", "--json").documents[0]["before"] == "waiting"
+    assert "neither open nor dead" in cli(shared, "queue", "retry", *queue, "--offset", "0", status=3).err
+    assert (
+        "No such partition" in cli(shared, "queue", "drop", *queue, "--offset", "0", "-p", "1", status=3).err
+    )
+    assert "add --offset" in cli(shared, "queue", "retry", *queue, "-p", "0", status=2).err
+    counted(client, name, waiting=3, dead=0, delayed=0, purged=1)
+
+
+def test_queue_is_paused_and_moved(shared, client):
+    name = with_jobs_in_each_state(client)
+    queue = (name, "--group", GROUP)
+    assert f"`liftbridge queue pause {name} --group g`" in cli(shared, "stream", "pause", name).err
+    assert cli(shared, "queue", "pause", *queue).out == "the queue is paused\n"
+    assert "is paused" in cli(shared, "queue", "list", name).err
+    assert cli(shared, "queue", "seek", *queue, "--to", "4", "--dry-run").out == "0\t4\t2\t1\n"
+    counted(client, name, waiting=2, delayed=1)
+    assert cli(shared, "queue", "seek", *queue, "--to", "1h ago").out == "0\t0\t0\t5\n"
+    cli(shared, "queue", "resume", *queue)
+    counted(client, name, waiting=5, delayed=0, dead=0, paused=False)
+
+
 def test_publish_delays_jobs(shared, client):
     name = filled(client)
     cli(shared, "publish", name, "--delay", "1h", stdin=b"one\ntwo\n")
-    cli(shared, "publish", "-s", name, "three", "--deliver-at", "2200-01-01T00:00:00Z")
+    far = ("publish", "-s", name, "three", "--deliver-at", "2200-01-01T00:00:00Z")
+    assert "--retention-max-age" in cli(shared, *far, status=1).err
+    cli(shared, "stream", "edit", name, "--retention-max-age", "0")
+    cli(shared, *far)
     cli(shared, "publish", "-s", name, "due", "--deliver-at", "@1000000000")
     with client.queue(name, group=GROUP) as jobs:
         assert next(jobs).value == b"due"
         counted(client, name, delayed=3)
+    assert (
+        "removes them before they are due"
+        in cli(shared, "stream", "edit", name, "--retention-max-age", "1d").err
+    )
+    cli(shared, "stream", "delete", name, "--yes")  # it would be a problem of the shared server
 
 
 @pytest.mark.parametrize(

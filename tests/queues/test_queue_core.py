@@ -2,64 +2,20 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from queue_leader import Leader, started
 
 from liftbridge._wire import jobs_in
 from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2, queue_state_pb2
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.queues.core import MAX_UNCONFIRMED, MAX_UNHURRIED, RECENTLY_DEAD, Queue
-from liftbridge.queues.delays import SECOND, due_time
-from liftbridge.queues.state import QueueState, Time
-from liftbridge.queues.stored import decode, offsets_of, ranges_of
+from liftbridge.queues.core import LOST_REPORT_TIME, MAX_UNCONFIRMED, MAX_UNHURRIED, RECENTLY_DEAD
+from liftbridge.queues.delays import SECOND
+from liftbridge.queues.state import Time
+from liftbridge.queues.stored import offsets_of, ranges_of
 from liftbridge.queues.table import Answer, QueueTable, Request
-
-
-class Leader:
-    """A queue on a log without gaps, with a clock and a store."""
-
-    def __init__(self, end: int, parts: dict[str, bytes] | None = None) -> None:
-        self.now, self.parts = Time(0, 0), dict(parts or {})
-        state = decode(self.parts, self.now) if parts else QueueState()
-        self.queue = Queue(state, 100_000, end, self.now)
-        self._sequences = itertools.count(1)
-
-    def open(self, worker, credit=10, **fields):
-        call = self.queue.open(pb.Open(worker=worker, **fields), self.now)
-        self.send(call, credit=credit)
-        self.write()
-        return call
-
-    def send(self, call, **fields):
-        self.queue.handle(call, pb.WorkRequest(sequence=next(self._sequences), **fields), self.now)
-
-    def write(self):
-        written = self.queue.begin_write()
-        self.parts.update(written)
-        self.queue.end_write()
-        return written
-
-    def deliver(self, dues=None):
-        delivered = {}
-        while wanted := self.queue.wanted():
-            for share in self.queue.offer(*wanted, list(range(*wanted)), dues or {}, self.now):
-                delivered.setdefault(share.call.worker.id, []).extend(share.offsets)
-        return delivered
-
-    def wait(self, seconds, *alive):
-        for _ in range(round(seconds * 10)):
-            self.now = Time(*(each + SECOND // 10 for each in self.now))
-            for call in alive:
-                self.send(call)
-            self.queue.tick(self.now)
-
-
-def started(*offsets, delivery=1):
-    return [pb.Started(offset=offset, delivery=delivery) for offset in offsets]
 
 
 def test_delays_double_up_to_their_limit():
@@ -74,12 +30,40 @@ def test_delays_double_up_to_their_limit():
         assert leader.deliver() == {"w": [0]}
 
 
-def test_jobs_of_a_dead_worker_come_back_at_different_times():
-    leader = Leader(5)
+def test_job_that_is_released_twice_after_its_start_goes_to_the_back():
+    leader = Leader(3)
+    for _ in range(2):
+        call = leader.open("w", 1)
+        assert leader.deliver() == {"w": [0]}
+        leader.send(call, start=[0])
+        leader.send(call, release=[0], credit=0)
+    leader.write()
+    for each in (leader, Leader(3, leader.parts)):
+        call, order = each.open("w", 1), []
+        while delivered := each.deliver():
+            order += delivered["w"]
+            each.queue.end = 5
+            each.send(call, done=delivered["w"])
+        assert order == [1, 2, 0, 3, 4]
+
+
+def test_retention_loses_jobs_and_a_purge_does_not():
+    leader = Leader(10)
+    leader.queue.trim(7, purged=4)
+    leader.write()
+    counts = Leader(10, leader.parts).queue.state.counts
+    assert (counts.removed, counts.lost) == (7, 3)
+    leader.queue.tick(Time(SECOND, LOST_REPORT_TIME + 1))
+    assert leader.queue.state.counts.lost == 0
+
+
+def test_stored_state_has_no_reasons():
+    leader = Leader(1)
     call = leader.open("w")
-    leader.send(call, start=leader.deliver()["w"])
-    leader.wait(10.1)
-    assert len({job.due for job in leader.queue.state.jobs.tracked.values()}) == 5
+    leader.deliver()
+    leader.send(call, reject=[pb.Failure(offset=0, reason="ann@example.org is no address")])
+    assert b"ann@" not in b"".join(leader.write().values())
+    assert Leader(1, leader.parts).queue.dying() == [0]
 
 
 def test_few_jobs_go_to_the_workers_that_hold_the_fewest():
@@ -181,11 +165,13 @@ def test_done_is_not_confirmed_for_a_job_that_died_long_ago():
 def test_write_has_only_what_has_changed():
     leader = Leader(60_000)
     call = leader.open("w", 10_000)
-    jobs = leader.deliver(dict.fromkeys(range(50_000), 3600 * SECOND))["w"]
+    leader.dues = dict.fromkeys(range(50_000), 3600 * SECOND)
+    jobs = leader.deliver()["w"]
     leader.write()
     leader.send(call, start=jobs, done=jobs[:5000])
     assert sum(map(len, leader.write().values())) < 100
-    assert len(Leader(60_000, leader.parts).queue.state.jobs.delayed) == 50_000
+    state = Leader(60_000, leader.parts).queue.state
+    assert (len(state.jobs.delayed), state.spans.count) == (10_000, 40_000)
 
 
 @pytest.mark.parametrize(
@@ -230,31 +216,6 @@ def test_table_refuses_earlier_leaders_and_applies_a_write_once():
 @given(st.sets(st.integers(0, 60) | st.integers(0, 2**62)))
 def test_ranges_keep_their_offsets(offsets):
     assert offsets_of(ranges_of(offsets)) == offsets
-
-
-@pytest.mark.parametrize(
-    ("at", "delay", "seconds"),
-    [
-        (b"100.25", None, 100.25),
-        (b" 1970-01-01t02:00:00.5+01:00\r", None, 3600.5),
-        (b"1970-01-02 00:00:00Z", b"1h", 86_400),
-        (None, b"1.5", 8.5),
-        (b"1", b"1h30m", 5407),
-        (None, b"0s", 0),
-        (None, b"-5", 0),
-    ],
-)
-def test_headers_name_a_time(at, delay, seconds):
-    assert due_time(7 * SECOND, at, delay) == seconds * SECOND
-
-
-@pytest.mark.parametrize(
-    "value",
-    [b"", b"never", b"1896076800000", b"2030-01-31T08:00:00", b"2030-02-30T08:00:00Z", b"1,5", b"\xff"],
-)
-def test_invalid_headers_have_a_reason(value):
-    assert "Liftbridge-Deliver-At" in due_time(0, value, None)
-    assert "Liftbridge-Delay" in due_time(0, None, value)
 
 
 def test_stored_messages_become_the_field_jobs():

@@ -21,7 +21,7 @@ from calls import (
     until,
 )
 from harness import Server
-from queue_calls import Worker, call, figures, wait_figures
+from queue_calls import Worker, call, fail, figures, filled, operate, problems, purge_stream, wait_figures
 
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto import queue_pb2 as pb
@@ -41,26 +41,6 @@ def server(tmp_path_factory):
 @pytest.fixture(scope="module")
 def api(server):
     return server.api()
-
-
-def filled(api, count, **fields):
-    stream = create(api, **fields)
-    publish_many(api, stream, [b"job %d" % number for number in range(count)])
-    return stream
-
-
-def fail(*offsets, **fields):
-    return [pb.Failure(offset=offset, **fields) for offset in offsets]
-
-
-def operate(api, method, request):
-    api.channel.unary_unary(f"/liftbridge.cluster.Cluster/{method}")(
-        request.SerializeToString(), timeout=TIMEOUT
-    )
-
-
-def purge_stream(api, stream):
-    operate(api, "PurgeStream", cluster_pb2.PurgeStreamRequest(stream=stream, everything=True))
 
 
 def test_each_job_goes_to_one_worker_of_each_group_in_order(api):
@@ -152,8 +132,10 @@ def test_dead_jobs_wait_for_their_stream(server, api):
     with Worker(api, stream) as worker:
         worker.settle(reject=fail(worker.offsets(2)[0]))
         server.wait_log(f"jobs wait for stream '{dead}'")
+        assert "1 jobs cannot become dead letters" in problems(api, "queue_blocked")
         api.DeleteStream(api_pb2.DeleteStreamRequest(name=dead), timeout=TIMEOUT)
         wait_figures(api, stream, dead_letters=1)
+        assert not problems(api, "queue_blocked")
         api.DeleteStream(api_pb2.DeleteStreamRequest(name=dead), timeout=TIMEOUT)
         worker.settle(reject=fail(1))
         wait_figures(api, stream, dead_letters=2, dead=1)
@@ -161,13 +143,16 @@ def test_dead_jobs_wait_for_their_stream(server, api):
         assert worker.offsets(1) == [1]
 
 
-def test_only_started_jobs_of_a_dead_worker_count(api):
+@pytest.mark.parametrize(("credit", "delivery"), [(1, 2), (4, 1)])
+def test_death_of_a_worker_counts_only_for_a_job_that_it_held_alone(api, credit, delivery):
     stream = filled(api, 4)
-    with Worker(api, stream, lease_ms=1000, retry_delay_ms=1) as doomed:
-        doomed.tell(start=doomed.offsets(4)[:1])
+    with Worker(api, stream, credit, lease_ms=1000, retry_delay_ms=1) as doomed:
+        doomed.tell(start=doomed.offsets(credit)[:1])
     with Worker(api, stream) as worker:
-        worker.jobs(4)
-        assert worker.deliveries == {0: 2, 1: 1, 2: 1, 3: 1}
+        worker.settle(done=worker.offsets(3))
+        assert worker.offsets(1) == [0]
+        assert worker.deliveries == {0: delivery, 1: 1, 2: 1, 3: 1}
+        assert figures(api, stream).suspects == 1
 
 
 def test_extend_keeps_started_jobs_and_gives_up_the_reserve(api):
@@ -190,28 +175,29 @@ def test_extend_keeps_started_jobs_and_gives_up_the_reserve(api):
 
 def test_delayed_jobs_hold_up_no_others(server, api):
     stream = create(api)
-    publish_many(api, stream, [b"late"] * 150, headers=HOUR)
+    publish_many(api, stream, [b"late"] * 1500, headers=HOUR)
     due = time.time() + 0.3
     with NatsClient(server.nats_url) as nats:
         nats.publish(stream, b"soon", headers={"liftbridge-deliver-at": str(due)})
-    until(lambda: partition_metadata(api, stream).newestOffset == 150)
+    until(lambda: partition_metadata(api, stream).newestOffset == 1500)
     publish(api, stream, b"invalid", headers={"Liftbridge-Deliver-At": b"tomorrow"})
     publish(api, stream, b"now", headers={"Liftbridge-Deliver-At": b"2001-01-01T00:00:00Z"})
     with Worker(api, stream, 2) as worker:
         assert {job.value for job in worker.jobs(2)} == {b"now", b"soon"}
         assert time.time() >= due
-        wait_figures(api, stream, delayed=150, dead_letters=1)
+        wait_figures(api, stream, delayed=1500, dead_letters=1)
     assert b"'tomorrow'" in read_all(api, f"{stream}.dead")[0].headers["Liftbridge-Dead-Reason"]
     with Worker(api, f"{stream}.dead") as worker:
         assert worker.jobs(1)[0].value == b"invalid"
 
 
 def test_server_says_when_the_state_is_full(server, api):
-    stream = create(api)
-    publish_many(api, stream, [b"late"] * 201, headers=HOUR)
-    with Worker(api, stream) as worker:
+    stream = filled(api, 201)
+    with Worker(api, stream, 300) as worker:
+        worker.jobs(200)
         assert "queues.max.open.jobs" in until(lambda: worker.limits)[0]
         assert figures(api, stream).limit == worker.limits[0]
+        assert worker.limits[0] in problems(api, "queue_blocked")
         server.wait_log(worker.limits[0])
         assert call(api, "PurgeQueue", stream=stream, group="g").purged == 201
         assert until(lambda: worker.limits[1:]) == [""]

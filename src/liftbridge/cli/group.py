@@ -17,10 +17,10 @@ from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.group_members import FoundGroups, delete_group, describe_groups, list_groups
 from liftbridge.cli.output import Output, note, plain
 from liftbridge.cli.session import Parser, add_call, completes
-from liftbridge.cli.values import argument, check_text, start_position, whole
+from liftbridge.cli.values import argument, check_text, reset_target, whole
 
 if TYPE_CHECKING:
-    from liftbridge.client import ConsumerGroup, ResetTarget
+    from liftbridge.client import ConsumerGroup
 
 
 def parser() -> argparse.ArgumentParser:
@@ -35,7 +35,7 @@ def parser() -> argparse.ArgumentParser:
     reset.add_argument(
         "--to",
         required=True,
-        type=argument(_target),
+        type=argument(reset_target),
         metavar="PLACE",
         help="the next message: `earliest`, `latest` (what is published from now on), an offset, or a time",
     )
@@ -58,13 +58,6 @@ def parser() -> argparse.ArgumentParser:
     delete.add_argument("group", type=argument(check_text), help="id of the group")
     add_call(delete, _delete)
     return top
-
-
-def _target(text: str) -> ResetTarget:
-    found = start_position(text)
-    if isinstance(found, str):  # `new` and `latest` differ for subscriptions only
-        return "earliest" if found == "earliest" else "latest"
-    return found
 
 
 async def _found(

@@ -1,4 +1,4 @@
-"""`liftbridge queue`: the jobs of work queues, and what to do with dead ones.
+"""`liftbridge queue`: shows work queues, pauses and moves them, and retries and drops their jobs.
 
 A queue is a stream and a group. Its first worker creates it.
 
@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import argparse
 import time
-from dataclasses import asdict
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import asdict, astuple
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -18,18 +19,32 @@ from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, counted, plain, time_as_text
 from liftbridge.cli.session import Parser, add_call, add_connection, completes, confirm, run
 from liftbridge.cli.stream_settings import duration_text
-from liftbridge.cli.values import argument, check_text
+from liftbridge.cli.values import MAX_OFFSET, argument, check_text, reset_target, whole
 from liftbridge.quantities import SECOND
 
 if TYPE_CHECKING:
-    from liftbridge.client import QueueDescription, QueuePartition
+    from liftbridge.client import JobState, QueueDescription, QueuePartition
+
+    _Command = Callable[[argparse.Namespace, lc.Client, Output], Awaitable[None]]
 
 _COUNTS = ("WORKERS", "WAITING", "IN PROGRESS", "DELAYED", "DEAD", "DONE", "OLDEST", "DELIVERIES/JOB")
 _PURGED = {"open": "open job", "dead": "dead job", "queue": "job"}
+# By the state that the job had.
+_RETRIED = {
+    "dead": "is sent back",
+    "delayed": "is due now",
+    "waiting": "is waiting for a worker already",
+    "in_progress": "is in progress already",
+}
+_DROPPED = dict.fromkeys(("dead", "delayed", "waiting"), "is dropped") | {
+    "in_progress": "is dropped; its worker may still finish it"
+}
 
 
 def parser() -> argparse.ArgumentParser:
-    top = Parser(prog="liftbridge queue", description="Look at work queues, retry and drop their jobs.")
+    top = Parser(
+        prog="liftbridge queue", description="Look at work queues, pause and move them, retry and drop jobs."
+    )
     actions = top.add_subparsers(metavar="ACTION", required=True)
     listing = actions.add_parser("list", help="list the queues with the numbers of their jobs")
     only = listing.add_argument("stream", nargs="?", type=argument(_name), help="(default: all streams)")
@@ -38,26 +53,70 @@ def parser() -> argparse.ArgumentParser:
     describe = actions.add_parser("describe", help="settings, partitions, workers and failing jobs")
     _add_names(describe, required=False)
     add_call(describe, _describe)
-    retry = actions.add_parser("retry", help="give the dead jobs to the workers again")
-    _add_names(retry, required=True)
-    add_call(retry, _retry)
-    purge = actions.add_parser("purge", help="drop the jobs that are waiting, delayed or in progress")
-    _add_names(purge, required=True)
+
+    def add(name: str, text: str) -> argparse.ArgumentParser:
+        action: argparse.ArgumentParser = actions.add_parser(name, help=text)
+        _add_names(action, required=True)
+        return action
+
+    dead = add("dead", "list the dead jobs with the reasons of their last failures")
+    dead.add_argument(
+        "--limit", type=whole(1), default=100, metavar="N", help="at most so many (default: 100)"
+    )
+    add_call(dead, _of_queue(_dead))
+    retry = add("retry", "give the dead jobs to the workers again, or one dead or delayed job")
+    _add_job(retry, required=False)
+    add_call(retry, _of_queue(_retry))
+    drop = add("drop", "drop one job that is waiting, delayed, in progress or dead")
+    _add_job(drop, required=True)
+    add_call(drop, _of_queue(_drop))
+    add_call(add("pause", "give no more jobs to the workers"), _of_queue(_pause))
+    add_call(add("resume", "end a pause"), _of_queue(_resume))
+    _add_seek(add("seek", "continue at another place, and do the jobs from there on again"))
+    _add_purge(add("purge", "drop the jobs that are waiting, delayed or in progress"))
+    return top
+
+
+def _add_job(action: argparse.ArgumentParser, *, required: bool) -> None:
+    text = "of the job" if required else "of one job (default: all dead jobs)"
+    action.add_argument("--offset", type=whole(0, MAX_OFFSET), required=required, metavar="N", help=text)
+    action.add_argument(
+        "--partition", "-p", type=whole(0), metavar="N", help="of that job, if the stream has several"
+    )
+
+
+def _add_seek(seek: argparse.ArgumentParser) -> None:
+    seek.add_argument(
+        "--to",
+        required=True,
+        type=argument(reset_target),
+        metavar="PLACE",
+        help="the next job: `earliest`, `latest` (what is published from now on), an offset, or a time",
+    )
+    seek.add_argument(
+        "--partition", "-p", type=whole(0), action="append", default=[], metavar="N", help="(default: all)"
+    )
+    seek.add_argument("--dry-run", action="store_true", help="show the new positions, and change nothing")
+    seek.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    add_connection(seek)
+    seek.set_defaults(run=_seek_command)
+
+
+def _add_purge(purge: argparse.ArgumentParser) -> None:
     what = purge.add_mutually_exclusive_group()
-    what.add_argument(
-        "--dead", action="store_const", const="dead", dest="what", help="drop the dead jobs instead"
-    )
-    what.add_argument(
-        "--delete",
-        action="store_const",
-        const="queue",
-        dest="what",
-        help="delete the queue; its workers end, and a later one gets all stored messages again",
-    )
+    for flag, value, text in (
+        ("--dead", "dead", "drop the dead jobs instead"),
+        (
+            "--delete",
+            "queue",
+            "delete the queue; its workers end, and a later one gets all stored messages again",
+        ),
+        ("--lost", "lost", "drop nothing, and end the report of the jobs that retention has removed"),
+    ):
+        what.add_argument(flag, action="store_const", const=value, dest="what", help=text)
     purge.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
     add_connection(purge)
     purge.set_defaults(run=_purge_command, what="open")
-    return top
 
 
 def _add_names(action: argparse.ArgumentParser, *, required: bool) -> None:
@@ -110,6 +169,7 @@ def _summary(queue: QueueDescription) -> str:
         "group": queue.group,
         "deliveries": f"up to {queue.max_deliver} of a job, with delays from {first} to {longest}",
         "dead letters": f"{queue.dead_letters} so far, in stream {queue.dead_stream}",
+        "suspects": f"{counted(queue.suspects, 'job')}, retried in isolation after the death of a worker",
         "purged": counted(queue.purged, "job"),
         "removed": f"{counted(queue.removed, 'job')}, by retention or a purge of the stream",
     }
@@ -135,6 +195,11 @@ def _document(queue: QueueDescription) -> dict[str, object]:
 
 
 def _note_problems(output: Output, queue: QueueDescription) -> None:
+    name = f"the queue of group {queue.group!r} on stream {queue.stream!r}"
+    if queue.paused:
+        output.note(f"{name} is paused; `liftbridge queue resume` ends that")
+    if queue.lost:
+        output.note(f"{name} has recently lost {counted(queue.lost, 'job')} to retention")
     for each in queue.partitions:
         place = f"group {queue.group!r} in partition {each.partition} of stream {queue.stream!r}"
         if each.error:
@@ -143,38 +208,126 @@ def _note_problems(output: Output, queue: QueueDescription) -> None:
             output.note(f"{place} takes no further jobs: {each.limit}")
 
 
+def _of_queue(command: _Command) -> _Command:
+    """Let a command explain that its queue does not exist."""
+
+    async def explaining(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+        try:
+            await command(options, client, output)
+        except lc.NotFoundError as error:
+            if "partition" in error.message.lower():
+                raise
+            raise _no_queue(options) from None
+
+    return explaining
+
+
+async def _dead(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    found = await client.cluster.dead_jobs(options.stream, options.group, limit=options.limit + 1)
+    jobs = found[: options.limit]
+    for job in jobs:
+        output.document(_names(options) | asdict(job))
+    rows = [(job.partition, job.offset, job.deliveries, time_as_text(job.died), job.reason) for job in jobs]
+    output.table(("PARTITION", "OFFSET", "DELIVERIES", "DIED", "REASON"), rows, "The queue has no dead jobs.")
+    if len(found) > len(jobs):
+        output.note("the queue has more dead jobs; raise --limit to see them")
+
+
 async def _retry(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-    try:
-        jobs = await client.cluster.retry_dead_jobs(options.stream, options.group)
-    except lc.NotFoundError:
-        raise _no_queue(options) from None
+    if options.offset is not None:
+        await _change_job(options, client, output, client.cluster.retry_job, _RETRIED)
+        return
+    if options.partition is not None:
+        raise CommandError("--partition names the partition of one job: add --offset", Exit.USAGE)
+    jobs = await client.cluster.retry_dead_jobs(options.stream, options.group)
     output.result(f"{counted(jobs.retried, 'dead job')} sent back", _names(options) | asdict(jobs))
     if jobs.missing:
-        output.note(f"the letters of {counted(jobs.missing, 'dead job')} are no longer in their stream")
+        output.note(
+            f"{counted(jobs.missing, 'dead job')} not sent back: erased, or the letters are no longer in "
+            "their stream"
+        )
     if jobs.remaining:
         text = f"the queue has no room for {counted(jobs.remaining, 'more dead job')}"
         raise CommandError(f"{text}: repeat the command when its workers have done some")
 
 
+async def _drop(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    await _change_job(options, client, output, client.cluster.drop_job, _DROPPED)
+
+
+async def _change_job(
+    options: argparse.Namespace,
+    client: lc.Client,
+    output: Output,
+    change: Callable[..., Awaitable[JobState]],
+    results: Mapping[str, str],
+) -> None:
+    if options.partition is None and len((await client.stream(options.stream)).partitions) > 1:
+        raise CommandError(f"stream {options.stream!r} has several partitions: add --partition", Exit.USAGE)
+    partition = options.partition or 0
+    before = (await change(options.stream, options.group, options.offset, partition=partition)).value
+    job = f"job {options.offset} of partition {partition}"
+    if before not in results:
+        raise CommandError(
+            f"{job} is neither open nor dead: it is done, dropped, erased or removed, or does not exist; "
+            "`liftbridge queue dead` lists the dead jobs, and `liftbridge queue seek` repeats finished ones",
+            Exit.NOT_FOUND,
+        )
+    document = {"partition": partition, "offset": options.offset, "before": before}
+    output.result(f"{job} {results[before]}", _names(options) | document)
+
+
+async def _pause(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    held = await client.cluster.pause_queue(options.stream, options.group)
+    rest = f"; its workers still finish the {counted(held, 'job')} that they hold" if held else ""
+    output.result(f"the queue is paused{rest}", _names(options) | {"paused": True, "held": held})
+
+
+async def _resume(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    await client.cluster.resume_queue(options.stream, options.group)
+    output.result("the queue is running", _names(options) | {"paused": False})
+
+
+def _seek_command(options: argparse.Namespace) -> int:
+    question = f"Move the queue of {_described(options)}? Earlier jobs are dropped, and later ones run again."
+    refusal = None if options.dry_run else confirm(options, question, "moved")
+    return run(options, _of_queue(_seek), short=True) if refusal is None else refusal
+
+
+async def _seek(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    positions = await client.cluster.seek_queue(
+        options.stream, options.group, options.to, partitions=options.partition, dry_run=options.dry_run
+    )
+    for each in positions:
+        output.document(_names(options) | asdict(each) | {"dry_run": options.dry_run})
+    output.table(("PARTITION", "NEXT OFFSET", "DROPPED", "WAITING"), [astuple(each) for each in positions])
+    if options.dry_run:
+        output.note("nothing was changed (--dry-run)")
+
+
 def _purge_command(options: argparse.Namespace) -> int:
-    queue = f"group {plain(options.group)} in stream {plain(options.stream)}"
+    queue = _described(options)
     question = {
         "open": f"Drop all jobs of {queue} that are waiting, delayed or in progress?",
         "dead": f"Drop the dead jobs of {queue}?",
         "queue": f"Delete the queue of {queue}? A later worker gets all stored messages again.",
     }
-    refusal = confirm(options, question[options.what], "dropped")
-    return run(options, _purge, short=True) if refusal is None else refusal
+    refusal = confirm(options, question[options.what], "dropped") if options.what in question else None
+    return run(options, _of_queue(_purge), short=True) if refusal is None else refusal
 
 
 async def _purge(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-    try:
-        purged = await client.cluster.purge_queue(options.stream, options.group, options.what)
-    except lc.NotFoundError:
-        raise _no_queue(options) from None
+    purged = await client.cluster.purge_queue(options.stream, options.group, options.what)
     deleted = options.what == "queue"
-    text = f"{counted(purged, _PURGED[options.what])} dropped{', and the queue is deleted' * deleted}"
+    if options.what == "lost":
+        text = f"{counted(purged, 'lost job')} no longer reported"
+    else:
+        text = f"{counted(purged, _PURGED[options.what])} dropped{', and the queue is deleted' * deleted}"
     output.result(text, _names(options) | {"purged": purged, "deleted": deleted})
+
+
+def _described(options: argparse.Namespace) -> str:
+    return f"group {plain(options.group)} in stream {plain(options.stream)}"
 
 
 def _names(options: argparse.Namespace) -> dict[str, object]:

@@ -11,7 +11,9 @@ Tests: tests/cli/test_cli_streams.py.
 from __future__ import annotations
 
 import argparse
+import shlex
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from liftbridge.cli.deferred import lc
@@ -92,7 +94,9 @@ def parser() -> argparse.ArgumentParser:
     delete.set_defaults(run=_delete_command)
     add_connection(delete)
 
-    pause = actions.add_parser("pause", help="record nothing until a publish or a subscription resumes it")
+    pause = actions.add_parser(
+        "pause", help="record nothing until a publish, a subscription or a worker resumes it"
+    )
     _add_name(pause)
     add_partitions(pause)
     pause.add_argument(
@@ -213,6 +217,12 @@ async def _delete(options: argparse.Namespace, client: lc.Client, output: Output
 async def _pause(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
     await client.pause_stream(options.name, options.partition, resume_all=options.resume_all)
     output.result(f"{_what(options)} paused", _changed(options, paused=True))
+    with suppress(lc.RpcError):  # the server may have no queues, or the client no right to see them
+        for queue in await client.cluster.queues(options.name):
+            command = shlex.join(("liftbridge", "queue", "pause", queue.stream, "--group", queue.group))
+            output.note(
+                f"a worker of queue {queue.group!r} undoes this pause at once; `{command}` stops its jobs"
+            )
 
 
 async def _resume(options: argparse.Namespace, client: lc.Client, output: Output) -> None:

@@ -6,13 +6,20 @@ Tests: tests/cli/test_cli_stream_changes.py.
 from __future__ import annotations
 
 import argparse
-from datetime import datetime
+from contextlib import suppress
+from datetime import datetime, timedelta
 
 from liftbridge.cli.deferred import lc
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.output import Output, plain
 from liftbridge.cli.session import confirm, run
-from liftbridge.cli.stream_settings import EDITABLE, add_settings, settings_document, shown_settings
+from liftbridge.cli.stream_settings import (
+    EDITABLE,
+    add_settings,
+    duration_text,
+    settings_document,
+    shown_settings,
+)
 from liftbridge.cli.values import argument, stop_position, subject_list
 
 _NAMES = [name.replace("_", "-") for name in EDITABLE]
@@ -54,6 +61,8 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: Output) -
     settings = await client.cluster.edit_stream(
         options.name, **changes, reset=reset, add_subjects=added, remove_subjects=removed
     )
+    if "retention_max_age" in {*changes, *reset} and settings.retention_max_age:
+        await _note_delayed_jobs(client, output, options.name, settings.retention_max_age)
     subjects = {"added_subjects": added, "removed_subjects": removed} if added or removed else {}
     if output.as_json:
         output.document({"stream": options.name, "settings": settings_document(settings), **subjects})
@@ -66,6 +75,17 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: Output) -
     for flag, value, whose in shown_settings(settings):
         if flag.replace("-", "_") in {*changes, *reset}:
             output.line(f"    {flag} {value}{' (as the server has it)' if whose == 'server' else ''}")
+
+
+async def _note_delayed_jobs(client: lc.Client, output: Output, name: str, retention: timedelta) -> None:
+    """Warn if the new retention removes delayed jobs before they are due."""
+    with suppress(lc.RpcError):  # the server may have no queues, or the client no right to see them
+        for queue in await client.cluster.queues(name):
+            if (delay := timedelta(seconds=queue.longest_delay)) > retention:
+                output.note(
+                    f"queue {queue.group!r} has jobs with a delay of {duration_text(delay)}, and this "
+                    "retention removes them before they are due; raise --retention-max-age to keep them"
+                )
 
 
 async def _check_recorded(client: lc.Client, name: str, subjects: list[str]) -> None:

@@ -26,7 +26,7 @@ from liftbridge.quantities import (
 )
 
 if TYPE_CHECKING:
-    from liftbridge.client import StartPosition, StopPosition, Timestamp
+    from liftbridge.client import ResetTarget, StartPosition, StopPosition, Timestamp
 
 _T = TypeVar("_T")
 
@@ -177,3 +177,11 @@ def subject_list(text: str) -> list[str]:
     """Read NATS subjects that are separated by commas, as the command `nats` does."""
     check_text(text)
     return [subject.strip() for subject in text.split(",")] if "," in text else [text]
+
+
+def reset_target(text: str) -> ResetTarget:
+    """Where a group or a queue continues."""
+    found = start_position(text)
+    if isinstance(found, str):  # `new` and `latest` differ for subscriptions only
+        return "earliest" if found == "earliest" else "latest"
+    return found

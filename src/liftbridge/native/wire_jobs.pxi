@@ -3,29 +3,6 @@
 # A gRPC prefix has five bytes. So has the start of the field `jobs` of a WorkResponse (proto/queue.proto), if its
 # length is padded to four bytes, which protobuf allows. Nothing else of a message changes.
 
-cdef int delay_header(const Field* entry, Field* value) noexcept nogil:
-    """Return 1 for the header Liftbridge-Deliver-At, 2 for Liftbridge-Delay, and otherwise 0."""
-    cdef const uint8_t* p = entry.data
-    cdef const uint8_t* end = p + entry.length
-    cdef Field field
-    cdef int kind = 0
-    value.data, value.length = p, 0
-    while p < end:
-        p = get_field(p, end, &field)
-        if p == NULL:
-            return 0
-        if field.wire == 2 and field.number == 1:
-            if is_header(field.data, field.length, b"liftbridge-deliver-at", 21):
-                kind = 1
-            elif is_header(field.data, field.length, b"liftbridge-delay", 16):
-                kind = 2
-            else:
-                return 0
-        elif field.wire == 2 and field.number == 2:
-            value[0] = field
-    return kind
-
-
 def jobs_in(bytes frames not None):
     """Convert gRPC messages of the type Message. Raises ValueError if they are malformed.
 
@@ -61,10 +38,10 @@ def jobs_in(bytes frames not None):
             elif field.wire == 0 and field.number == 4:
                 timestamp = <int64_t> field.value
             elif field.wire == 2 and field.number == 9:
-                kind = delay_header(&field, &value)
-                if kind == 1:
+                kind = timing_header(&field, &value)
+                if kind == DELIVER_AT_HEADER:
                     deliver_at = PyBytes_FromStringAndSize(<const char*> value.data, value.length)
-                elif kind == 2:
+                elif kind == DELAY_HEADER:
                     delay = PyBytes_FromStringAndSize(<const char*> value.data, value.length)
         data[at] = 0x0A
         data[at + 1] = <uint8_t> (length | 0x80)

@@ -292,9 +292,18 @@ cdef class Counts:
     cdef readonly uint64_t duplicates            # messages that were sent again, and not stored
     cdef readonly uint64_t copies_dropped        # copies of messages that a leader had stored directly
     cdef readonly Counts total
+    cdef readonly StoredDelays delays
+    cdef readonly bint has_delays                # whether `delays` was ever used, here or in a part of this total
 
     def __init__(self, Counts total=None):
         self.total = total
+        self.delays = StoredDelays()
+
+    cdef void delayed(self, Delay found, int64_t offset, int64_t now) noexcept nogil:
+        self.delays.note(found, offset, now)
+        self.has_delays = True
+        if self.total is not None:
+            self.total.has_delays = True
 
     cdef void received(self, size_t length, size_t from_nats) noexcept nogil:
         self.messages_received += 1
@@ -544,6 +553,7 @@ cdef class PartitionSink(Sink):
     ) except -1 nogil:
         cdef Envelope envelope
         cdef Conditions conditions
+        cdef Delay delay
         cdef const uint8_t* message
         cdef bint enveloped = False
         cdef bint conditional = False
@@ -684,6 +694,11 @@ cdef class PartitionSink(Sink):
             now + envelope.ttl if envelope.ttl > 0 else 0, envelope.numbered.producer, number_place(&envelope.numbered),
         )
         self.last_timestamp = now
+        if self.headers.length:
+            delay = find_delay(self.headers.data, self.headers.data + self.headers.length, 9, now)
+            # A job that was published to another stream on the same subject has been checked for that one.
+            if delay.delay and not (enveloped and self.is_for_another(&envelope)):
+                self.counts.delayed(delay, offset, now)
         if envelope.numbered.producer:
             self.known.add_number(envelope.numbered.producer, number_place(&envelope.numbered), offset, now)
         if first == NEW_ID:
@@ -729,6 +744,9 @@ cdef class PartitionSink(Sink):
             envelope.stream_length == self.stream_length
             and memcmp(envelope.stream, self.stream_data, self.stream_length) == 0
         )
+
+    cdef bint is_for_another(self, const Envelope* envelope) noexcept nogil:
+        return (envelope.stream_length or envelope.mark != NULL) and not self.is_addressed(envelope)
 
     cdef const char* check_number(self, const Numbered* numbered, int64_t place, int64_t now) noexcept nogil:
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""

@@ -91,8 +91,10 @@ cdef class RouteTable:
     """The routes of all streams by name. Calls keep the route that they used last, until `version` changes.
 
     `copies` has the copies of messages that were stored directly. They leave before later messages.
+    `retentions` returns for the name of a stream how long it keeps messages, in ns. Without it, that is for ever.
     """
 
+    cdef public object retentions
     cdef dict routes
     cdef CopyQueue copies
     cdef readonly uint64_t version
@@ -509,6 +511,7 @@ cdef class PublishCall(Intake):
         """Publish a request, or answer it with an error. Returns 1 to stop before it."""
         cdef StreamRoute route = self.find(request)
         cdef uint8_t flags
+        cdef Delay delay
         if route is None:
             if self.refusal is not None:
                 self.denied += 1
@@ -527,6 +530,13 @@ cdef class PublishCall(Intake):
             )
         if request.policy < POLICY_LEADER or request.policy > POLICY_NONE:
             return self.answer_error(request, ERROR_BAD_REQUEST, b"unknown ack policy; it is LEADER, ALL or NONE")
+        if request.headers_size:
+            delay = find_delay(p, end, 5, 0)
+            if delay.delay:
+                retention = 0 if self.table.retentions is None else self.table.retentions[route.name]
+                refusal = refusal_of_delay(delay, route.name, retention)
+                if refusal is not None:
+                    return self.answer_error(request, ERROR_BAD_REQUEST, refusal)
         if not self.upstream.is_open:
             return self.answer_error(
                 request, ERROR_INTERNAL, self.upstream.closed_reason or b"the server has no connection to NATS",

@@ -34,7 +34,7 @@ class Fence(_message.Message):
     def __init__(self, name: _Optional[_Union[Name, _Mapping]] = ..., stream_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., run: _Optional[int] = ..., number: _Optional[int] = ..., partitions: _Optional[int] = ...) -> None: ...
 
 class Head(_message.Message):
-    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "origin", "copied_end", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead", "log_epoch")
+    __slots__ = ("next", "plain", "ahead", "started", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "absent", "origin", "copied_end", "dead_stream_id", "dead_from", "dead_until", "done", "deliveries", "redeliveries", "removed", "purged", "dead_letters", "dead", "log_epoch", "paused", "lost", "lost_at", "longest_delays")
     NEXT_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
     AHEAD_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +56,10 @@ class Head(_message.Message):
     DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
     LOG_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    LOST_AT_FIELD_NUMBER: _ClassVar[int]
+    LONGEST_DELAYS_FIELD_NUMBER: _ClassVar[int]
     next: int
     plain: _containers.RepeatedScalarFieldContainer[int]
     ahead: _containers.RepeatedScalarFieldContainer[int]
@@ -77,7 +81,11 @@ class Head(_message.Message):
     dead_letters: int
     dead: int
     log_epoch: int
-    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., origin: _Optional[bytes] = ..., copied_end: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ..., log_epoch: _Optional[int] = ...) -> None: ...
+    paused: bool
+    lost: int
+    lost_at: int
+    longest_delays: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, next: _Optional[int] = ..., plain: _Optional[_Iterable[int]] = ..., ahead: _Optional[_Iterable[int]] = ..., started: _Optional[_Iterable[_Union[Held, _Mapping]]] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., absent: _Optional[int] = ..., origin: _Optional[bytes] = ..., copied_end: _Optional[int] = ..., dead_stream_id: _Optional[bytes] = ..., dead_from: _Optional[int] = ..., dead_until: _Optional[int] = ..., done: _Optional[int] = ..., deliveries: _Optional[int] = ..., redeliveries: _Optional[int] = ..., removed: _Optional[int] = ..., purged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., dead: _Optional[int] = ..., log_epoch: _Optional[int] = ..., paused: bool = ..., lost: _Optional[int] = ..., lost_at: _Optional[int] = ..., longest_delays: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("worker", "offsets")
@@ -98,26 +106,64 @@ class Workers(_message.Message):
     def __init__(self, ids: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[_Iterable[int]] = ..., active: _Optional[_Iterable[bool]] = ...) -> None: ...
 
 class RecentlyDead(_message.Message):
-    __slots__ = ("offsets", "unknown_below")
+    __slots__ = ("offsets", "unknown_below", "settled")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_BELOW_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     unknown_below: int
-    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., unknown_below: _Optional[int] = ...) -> None: ...
+    settled: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., unknown_below: _Optional[int] = ..., settled: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Page(_message.Message):
-    __slots__ = ("offsets", "failures", "due", "letters", "dying")
+    __slots__ = ("offsets", "failures", "due", "letters", "dying", "troubled")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     DUE_FIELD_NUMBER: _ClassVar[int]
     LETTERS_FIELD_NUMBER: _ClassVar[int]
     DYING_FIELD_NUMBER: _ClassVar[int]
+    TROUBLED_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     failures: _containers.RepeatedScalarFieldContainer[int]
     due: _containers.RepeatedScalarFieldContainer[int]
     letters: _containers.RepeatedScalarFieldContainer[int]
     dying: _containers.RepeatedCompositeFieldContainer[Dying]
-    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., failures: _Optional[_Iterable[int]] = ..., due: _Optional[_Iterable[int]] = ..., letters: _Optional[_Iterable[int]] = ..., dying: _Optional[_Iterable[_Union[Dying, _Mapping]]] = ...) -> None: ...
+    troubled: _containers.RepeatedCompositeFieldContainer[Troubled]
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., failures: _Optional[_Iterable[int]] = ..., due: _Optional[_Iterable[int]] = ..., letters: _Optional[_Iterable[int]] = ..., dying: _Optional[_Iterable[_Union[Dying, _Mapping]]] = ..., troubled: _Optional[_Iterable[_Union[Troubled, _Mapping]]] = ...) -> None: ...
+
+class Troubled(_message.Message):
+    __slots__ = ("offset", "crashes", "batch", "releases")
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    CRASHES_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FIELD_NUMBER: _ClassVar[int]
+    RELEASES_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    crashes: int
+    batch: int
+    releases: int
+    def __init__(self, offset: _Optional[int] = ..., crashes: _Optional[int] = ..., batch: _Optional[int] = ..., releases: _Optional[int] = ...) -> None: ...
+
+class Spans(_message.Message):
+    __slots__ = ("spans",)
+    SPANS_FIELD_NUMBER: _ClassVar[int]
+    spans: _containers.RepeatedCompositeFieldContainer[Span]
+    def __init__(self, spans: _Optional[_Iterable[_Union[Span, _Mapping]]] = ...) -> None: ...
+
+class Span(_message.Message):
+    __slots__ = ("first", "end", "count", "after", "earliest", "latest")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    EARLIEST_FIELD_NUMBER: _ClassVar[int]
+    LATEST_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    end: int
+    count: int
+    after: int
+    earliest: int
+    latest: int
+    def __init__(self, first: _Optional[int] = ..., end: _Optional[int] = ..., count: _Optional[int] = ..., after: _Optional[int] = ..., earliest: _Optional[int] = ..., latest: _Optional[int] = ...) -> None: ...
 
 class Dying(_message.Message):
     __slots__ = ("offset", "reason", "since")
@@ -196,7 +242,7 @@ class StoreAnswer(_message.Message):
     def __init__(self, outcome: _Optional[_Union[StoreAnswer.Outcome, str]] = ..., parts: _Optional[_Mapping[str, bytes]] = ..., names: _Optional[_Iterable[_Union[Name, _Mapping]]] = ..., added: bool = ...) -> None: ...
 
 class LettersRequest(_message.Message):
-    __slots__ = ("stream", "stream_id", "queue", "since", "until", "most", "letters", "offsets")
+    __slots__ = ("stream", "stream_id", "queue", "since", "until", "most", "letters", "offsets", "job")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FIELD_NUMBER: _ClassVar[int]
@@ -205,6 +251,7 @@ class LettersRequest(_message.Message):
     MOST_FIELD_NUMBER: _ClassVar[int]
     LETTERS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    JOB_FIELD_NUMBER: _ClassVar[int]
     stream: str
     stream_id: bytes
     queue: str
@@ -213,22 +260,29 @@ class LettersRequest(_message.Message):
     most: int
     letters: _containers.RepeatedScalarFieldContainer[bytes]
     offsets: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., queue: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., most: _Optional[int] = ..., letters: _Optional[_Iterable[bytes]] = ..., offsets: _Optional[_Iterable[int]] = ...) -> None: ...
+    job: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stream: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., queue: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., most: _Optional[int] = ..., letters: _Optional[_Iterable[bytes]] = ..., offsets: _Optional[_Iterable[int]] = ..., job: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LettersAnswer(_message.Message):
-    __slots__ = ("next", "offsets", "jobs", "letters")
+    __slots__ = ("next", "offsets", "jobs", "letters", "reasons", "deliveries", "timestamps")
     NEXT_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     JOBS_FIELD_NUMBER: _ClassVar[int]
     LETTERS_FIELD_NUMBER: _ClassVar[int]
+    REASONS_FIELD_NUMBER: _ClassVar[int]
+    DELIVERIES_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
     next: int
     offsets: _containers.RepeatedScalarFieldContainer[int]
     jobs: _containers.RepeatedScalarFieldContainer[int]
     letters: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, next: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., jobs: _Optional[_Iterable[int]] = ..., letters: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    reasons: _containers.RepeatedScalarFieldContainer[str]
+    deliveries: _containers.RepeatedScalarFieldContainer[int]
+    timestamps: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, next: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., jobs: _Optional[_Iterable[int]] = ..., letters: _Optional[_Iterable[bytes]] = ..., reasons: _Optional[_Iterable[str]] = ..., deliveries: _Optional[_Iterable[int]] = ..., timestamps: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PartitionRequest(_message.Message):
-    __slots__ = ("kind", "name")
+    __slots__ = ("kind", "name", "request")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DESCRIBE: _ClassVar[PartitionRequest.Kind]
@@ -236,16 +290,32 @@ class PartitionRequest(_message.Message):
         PURGE_OPEN: _ClassVar[PartitionRequest.Kind]
         PURGE_DEAD: _ClassVar[PartitionRequest.Kind]
         DELETE: _ClassVar[PartitionRequest.Kind]
+        FORGET_LOST: _ClassVar[PartitionRequest.Kind]
+        LIST_DEAD: _ClassVar[PartitionRequest.Kind]
+        RETRY_JOB: _ClassVar[PartitionRequest.Kind]
+        DROP_JOB: _ClassVar[PartitionRequest.Kind]
+        PAUSE: _ClassVar[PartitionRequest.Kind]
+        RESUME: _ClassVar[PartitionRequest.Kind]
+        SEEK: _ClassVar[PartitionRequest.Kind]
     DESCRIBE: PartitionRequest.Kind
     RETRY: PartitionRequest.Kind
     PURGE_OPEN: PartitionRequest.Kind
     PURGE_DEAD: PartitionRequest.Kind
     DELETE: PartitionRequest.Kind
+    FORGET_LOST: PartitionRequest.Kind
+    LIST_DEAD: PartitionRequest.Kind
+    RETRY_JOB: PartitionRequest.Kind
+    DROP_JOB: PartitionRequest.Kind
+    PAUSE: PartitionRequest.Kind
+    RESUME: PartitionRequest.Kind
+    SEEK: PartitionRequest.Kind
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
     kind: PartitionRequest.Kind
     name: Name
-    def __init__(self, kind: _Optional[_Union[PartitionRequest.Kind, str]] = ..., name: _Optional[_Union[Name, _Mapping]] = ...) -> None: ...
+    request: bytes
+    def __init__(self, kind: _Optional[_Union[PartitionRequest.Kind, str]] = ..., name: _Optional[_Union[Name, _Mapping]] = ..., request: _Optional[bytes] = ...) -> None: ...
 
 class Changed(_message.Message):
     __slots__ = ("jobs", "remaining", "missing")
@@ -256,6 +326,29 @@ class Changed(_message.Message):
     remaining: int
     missing: int
     def __init__(self, jobs: _Optional[int] = ..., remaining: _Optional[int] = ..., missing: _Optional[int] = ...) -> None: ...
+
+class IsolationPoll(_message.Message):
+    __slots__ = ("name", "workers", "partitions")
+    class WorkersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bool
+        def __init__(self, key: _Optional[str] = ..., value: bool = ...) -> None: ...
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    WORKERS_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    name: Name
+    workers: _containers.ScalarMap[str, bool]
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[_Union[Name, _Mapping]] = ..., workers: _Optional[_Mapping[str, bool]] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class IsolationAnswer(_message.Message):
+    __slots__ = ("busy",)
+    BUSY_FIELD_NUMBER: _ClassVar[int]
+    busy: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, busy: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("code", "text", "answer")

@@ -13,21 +13,28 @@ Invariants:
 - A worker gets jobs only while the stored state says that it is active.
 - A reserve is taken back only when the worker may not start it any more, and counts as no delivery.
 - The letter of a job is stored only after the stored state says that the job is dying.
+- The death of a worker counts as a delivery only for a job that was the only one it can have run.
+- Delayed jobs do not count towards `max_open`.
+- A job leaves a span in the stored state before it is delivered.
 
 Tests: tests/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from operator import attrgetter
 from typing import NamedTuple
 
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 from liftbridge.metadata.validation import shown
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.queues.jobs import NO_LETTER
+from liftbridge.queues.isolation import BATCHES, Isolation
+from liftbridge.queues.jobs import DEFERRING_RELEASES, NO_LETTER, between
+from liftbridge.queues.spans import LEAD_TIME, Span
 from liftbridge.queues.state import MILLISECOND, Call, QueueState, Time, Worker
 from liftbridge.queues.stored import encode
 
@@ -39,6 +46,10 @@ MAX_UNCONFIRMED = 20_000
 # So many results are stored at once, even if nobody waits for them.
 MAX_UNHURRIED = 500
 RECENTLY_DEAD = 256
+# No further messages are read while so many delayed jobs are outside of spans, at 400 bytes each.
+MAX_DELAYED = 1_000_000
+# Jobs that retention has removed are reported for this long.
+LOST_REPORT_TIME = 86_400_000 * MILLISECOND
 # Jobs that come again are read together if their offsets are this close.
 NEAR = 64
 # A longer time between two ticks means that the server was frozen. Its workers were not silent then.
@@ -60,10 +71,11 @@ class Queue:
 
     Arguments:
         state: new, or what the last leader has stored.
-        max_open: no further messages are read while so many jobs are open.
+        max_open: no further messages are read while so many jobs are open and not delayed.
 
     Attributes:
         end: the offset after the last committed message. The caller keeps it current.
+        use_spans: whether all servers can read spans. The caller keeps it current.
         news: the calls that need a response, or have ended. The caller clears it.
         changed: whether there is something to write.
         urgent: whether somebody waits for that write.
@@ -74,6 +86,8 @@ class Queue:
         self.state = state
         self.max_open = max_open
         self.end = end
+        self.use_spans = True
+        self.isolation = Isolation(state, self._note_room, now.steady)
         self.news: dict[Call, None] = {}
         self.changed = self.urgent = False
         self.begun = self.written = 0
@@ -84,11 +98,13 @@ class Queue:
         self._unconfirmed: dict[Call, int] = {}  # sequences that the next write confirms
         self._confirming: dict[Call, int] = {}  # the same for the running write
         self._results = self._results_writing = 0
-        self._span = 1  # grows while reads find nothing to deliver
-        self._ticked = now.steady
-        self._begin = 0
-        self._released: set[int] = set()  # plain jobs that are ready because a worker has given them back
+        self._stretch = 1  # grows while reads find nothing to deliver
+        self._ticked = now
+        self._begin = self._purged = 0
+        self._awaited_write = 0  # no jobs leave before it is stored
+        self._released: set[int] = set()  # plain jobs that are ready, and that no silent worker has had
         self._reused_from: int | None = None
+        self._jobs.deferred = dict.fromkeys(self._jobs.deferred, end)  # the stored state lacks their places
 
     # -- workers -----------------------------------------------------------------------------------------
 
@@ -124,7 +140,7 @@ class Queue:
         worker.heard = worker.asked = now.steady
         call.received = request.sequence
         if not worker.active:
-            worker.active, worker.known_from = True, self.begun + 1
+            worker.active, worker.known_from, worker.lost_reserve = True, self.begun + 1, False
             self._workers_changed = self.changed = self.urgent = True
         if request.start:
             self._start(worker, self._own(call, request.start) - worker.started)
@@ -135,7 +151,7 @@ class Queue:
         if request.retry or request.reject:
             self._handle_failures(call, request, now)
         if request.release:
-            self._released |= self._give_back(worker, {*request.release}) & self._jobs.plain
+            self._release(worker, {*request.release})
         if results := len(request.done) + len(request.retry) + len(request.reject):
             self._results += results
             self._unconfirmed[call] = request.sequence
@@ -164,19 +180,20 @@ class Queue:
         worker = call.worker
         if worker.call is call:
             self.disconnect(call)
-            self._remove(worker, f"worker {shown(worker.id)} left without a result", now)
+            self._remove(worker, f"worker {shown(worker.id)} left without a result", now, died=False)
             self._unconfirmed[call] = call.received
             self.urgent = True
 
     def tick(self, now: Time) -> None:
         """End reserves, leases and delays whose time has come. Call this a few times a second while there
         are workers."""
-        frozen, self._ticked = now.steady - self._ticked, now.steady
+        frozen, self._ticked = now.steady - self._ticked.steady, now
         for worker in list(self._workers.values()):
             if frozen > FROZEN:
                 worker.heard = min(now.steady, worker.heard + frozen)
                 worker.asked = max(worker.asked, min(now.steady, worker.asked + frozen))
             if worker.active and now.steady - worker.asked > worker.reserve_ms * MILLISECOND * 4 // 3:
+                worker.lost_reserve = not worker.reserve <= worker.flagged
                 if worker.call is not None and worker.reserve:
                     worker.call.lost |= worker.reserve
                     self.news[worker.call] = None
@@ -187,8 +204,11 @@ class Queue:
             if not worker.active and now.steady - worker.heard > worker.lease_ms * MILLISECOND:
                 reason = f"worker {shown(worker.id)} was silent for its lease of {worker.lease_ms / 1000:g} s"
                 self._end_call(worker, reason)
-                self._remove(worker, reason, now)
+                self._remove(worker, reason, now, died=True)
+        self.isolation.expire(now.steady)
         self._jobs.wake(now.wall)
+        if self._counts.lost and now.wall > self.state.lost_at + LOST_REPORT_TIME:
+            self._counts.lost, self.changed = 0, True
         if not self._jobs.ready:
             self._released.clear()
 
@@ -218,28 +238,43 @@ class Queue:
         self._inherited -= worker.inherited
         worker.inherited = False
 
-    def _remove(self, worker: Worker, reason: str, now: Time) -> None:
+    def _remove(self, worker: Worker, reason: str, now: Time, *, died: bool) -> None:
         self._end_reserve(worker, keep=worker.started)
         started = sorted(self._take(worker, set(worker.started)))
-        for index, offset in enumerate(started):
-            # One of them may have killed the worker. If they came back together, all would become dead.
-            after_ms = self._delay_ms(self._jobs.failures(offset) + 1)
-            self._fail(offset, reason, after_ms + after_ms * index // len(started), now)
+        alone = len(started) == 1 and not worker.lost_reserve and self.isolation.had_nothing_else(worker)
+        for offset in started:
+            job = self._jobs.change(offset)
+            if died:
+                job.crashes, job.batch = job.crashes + 1, math.ceil(len(started) / BATCHES)
+            if alone or not died:
+                self._fail(offset, reason, None, now)
+            else:
+                self._jobs.delay(offset, now.wall + self._delay_ms(job.failures + 1) * MILLISECOND)
+        self.isolation.end(worker)
         del self._workers[worker.id]
         self._workers_changed = self.changed = True
 
     def _note_room(self, worker: Worker) -> None:
-        call = worker.call
-        if (
-            call is not None
-            and call.credit > worker.held
-            and not call.blocked
-            and worker.active
-            and worker.known_from <= self.written
-        ):
+        if worker.is_known(self.written) and worker.room and not self.isolation.excludes(worker):
             self._hungry[worker] = None
         else:
             self._hungry.pop(worker, None)
+
+    def revoke(self, offsets: set[int]) -> None:
+        """Drop open jobs, wherever they are. Their workers are told that they are lost."""
+        for worker in self._workers.values():
+            if held := (worker.reserve | worker.started) & offsets:
+                worker.reserve -= held
+                worker.started -= held
+                if worker.call is not None:
+                    worker.call.lost |= held
+                    self.news[worker.call] = None
+                self._note_room(worker)
+        for offset in self._jobs.dying.keys() & offsets:
+            del self._jobs.dying[offset]
+        self._jobs.withdraw(offsets)
+        self._jobs.finish(offsets)
+        self.changed |= bool(offsets)
 
     # -- results -----------------------------------------------------------------------------------------
 
@@ -251,14 +286,15 @@ class Queue:
             own -= foreign
         return own
 
-    def _was_read(self, offset: int) -> bool:
+    def was_read(self, offset: int) -> bool:
+        """Whether the job at an offset is open or finished, or in a span."""
         return offset < self.state.next or offset in self.state.ahead
 
     def _is_done(self, offset: int) -> bool:
         """Whether a job is finished, and is certainly no dead letter, which could come back."""
         letters = self.state.letters
         may_be_dead = offset < letters.unknown_below or offset in letters.recent
-        return self._was_read(offset) and offset not in self._jobs and not may_be_dead
+        return self.was_read(offset) and offset not in self._jobs and not may_be_dead
 
     def _start(self, worker: Worker, offsets: set[int]) -> None:
         if offsets:
@@ -266,9 +302,8 @@ class Queue:
             worker.started |= offsets
             self._counts.deliveries += len(offsets)
             if self._jobs.tracked:
-                self._counts.redeliveries += sum(
-                    map(bool, map(self._jobs.failures, offsets - self._jobs.plain))
-                )
+                tracked = map(self._jobs.tracked.__getitem__, offsets - self._jobs.plain)
+                self._counts.redeliveries += sum(bool(job.failures or job.crashes) for job in tracked)
             self.changed = True
 
     def _take(self, worker: Worker, offsets: set[int]) -> set[int]:
@@ -285,10 +320,23 @@ class Queue:
         self.changed |= bool(started)
         return started | reserve
 
+    def _release(self, worker: Worker, offsets: set[int]) -> None:
+        """Take jobs back. One that outlasts its workers again and again must not hold up the others."""
+        jobs = self._jobs
+        for offset in sorted(offsets & worker.started):
+            job = jobs.change(offset)
+            job.releases += 1
+            if job.releases >= DEFERRING_RELEASES:
+                worker.started.remove(offset)
+                jobs.deferred[offset] = self.end
+            self.changed = True
+        self._released |= self._give_back(worker, offsets) & jobs.plain
+
     def _handle_failures(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
         for failure in request.retry:
             if self._take(call.worker, self._own(call, (failure.offset,))):
                 after_ms = failure.after_ms if failure.HasField("after_ms") else None
+                self._jobs.change(failure.offset).crashes = 0
                 self._fail(failure.offset, failure.reason or "the job has failed", after_ms, now)
         for failure in request.reject:
             if self._take(call.worker, self._own(call, (failure.offset,))):
@@ -332,13 +380,16 @@ class Queue:
             free = free - other.reserve - other.started
         won = set()
         for offset in sorted(free):
-            if not self._was_read(offset) and offset < self.end and len(ahead) < self.max_open:
+            if not self.was_read(offset) and offset < self.end and len(ahead) < self.max_open:
                 ahead.add(offset)
                 jobs.plain.add(offset)
             if offset in jobs and jobs.failures(offset) <= deliveries[offset]:
                 won.add(offset)
         jobs.withdraw(won)
         for offset in won:
+            if offset in jobs.tracked and jobs.tracked[offset].crashes:
+                worker.started.add(offset)  # this delivery was counted, and its worker has not died
+                jobs.change(offset).crashes -= 1
             if jobs.failures(offset) == deliveries[offset] > 0:
                 worker.started.add(offset)  # this delivery was counted, and its failure is taken back
             if jobs.failures(offset) != (failures := max(0, deliveries[offset] - 1)):
@@ -350,32 +401,46 @@ class Queue:
     # -- delivering --------------------------------------------------------------------------------------
 
     @property
-    def is_full(self) -> bool:
-        """Whether messages are not read because too many jobs are open."""
-        return len(self._jobs) >= self.max_open and self.state.next < self.end
+    def vacancies(self) -> int:
+        """How many more jobs may be open."""
+        delayed = len(self._jobs.delayed)
+        return max(0, min(self.max_open - len(self._jobs) + delayed, MAX_DELAYED - delayed))
+
+    @property
+    def congestion(self) -> float:
+        """1 or more if jobs that workers cannot take now keep further messages from being read."""
+        jobs = self._jobs
+        stuck = len(jobs) - len(jobs.delayed) - len(jobs.ready) - len(jobs.deferred)
+        fullest = max(stuck / self.max_open, len(jobs.delayed) / MAX_DELAYED)
+        return fullest if self.state.next < self.end else 0
+
+    @property
+    def _delivers(self) -> bool:
+        is_waiting = self._inherited or self.written < self._awaited_write or self.state.paused
+        return not is_waiting and self._results + self._results_writing < MAX_UNCONFIRMED
 
     def _room(self) -> int:
-        if self._inherited or self._results + self._results_writing >= MAX_UNCONFIRMED:
-            return 0
-        room = 0
-        for worker in self._hungry:
-            if worker.call is not None:
-                room += worker.call.credit - worker.held
-        return room
+        return sum([worker.room for worker in self._hungry]) if self._delivers else 0
 
     def wanted(self) -> tuple[int, int] | None:
         """Return the first offset to read and the offset to stop at. None if no job can leave now."""
-        ready, first = self._jobs.ready, self.state.next
-        if not (ready or first < self.end) or not (room := self._room()):
+        jobs, spans, first = self._jobs, self.state.spans, self.state.next
+        if jobs.suspects or self.isolation.trials:
+            self.isolation.advance(self._hungry, self._ticked.steady)
+            if self._delivers and (batch := self.isolation.next_batch(self.written)) is not None:
+                return _nearby(batch[1])
+        if not (jobs.ready or first < self.end or jobs.deferred or spans.count) or not (room := self._room()):
             return None
-        if ready:
-            last = ready[0]
-            for offset in ready[1:room]:
-                if offset - last > NEAR:
-                    break
-                last = offset
-            return ready[0], last + 1
-        return None if self.is_full else (first, min(self.end, first + room * self._span))
+        span = spans.next_due(self._ticked.wall) if self.vacancies else None
+        if jobs.deferred and not jobs.ready and span is None:
+            jobs.undefer(first if first < self.end and self.vacancies else math.inf)
+        if jobs.ready:
+            return _nearby(jobs.ready[:room])
+        if span is not None:
+            return span.first, span.end
+        if first >= self.end or not self.vacancies:
+            return None
+        return first, min(self.end, first + room * self._stretch)
 
     def offer(
         self, first: int, following: int, offsets: list[int], dues: Mapping[int, int | str], now: Time
@@ -388,6 +453,11 @@ class Queue:
             dues: the result of `delays.due_time` for those with such headers.
         """
         jobs, room = self._jobs, self._room()
+        if jobs.suspects and (shares := self._offer_suspects(first, following, offsets)) is not None:
+            return shares
+        if (span := self.state.spans.starting_at(first)) is not None:
+            self.unpack(span, following, dues, now.wall + LEAD_TIME, now)
+            return []
         begin, stop = bisect_left(jobs.ready, first), bisect_left(jobs.ready, following)
         if begin < stop:
             if missing := set(jobs.ready[begin:stop]).difference(offsets):
@@ -401,38 +471,75 @@ class Queue:
         if first != self.state.next or not room:
             return []
         chosen = self._read_on(following, offsets, dues, room, now)
-        self._span = 1 if chosen else min(self._span * 4, 4096)
+        self._stretch = 1 if chosen else min(self._stretch * 4, 4096)
         return self._share(chosen, again=False)
+
+    def _offer_suspects(self, first: int, following: int, offsets: list[int]) -> list[Share] | None:
+        """Give the suspects of a read to a worker on trial. None if the read has none for it."""
+        batch = self.isolation.next_batch(self.written) if self._delivers else None
+        if batch is None or not (asked := between(batch[1], first, following)):
+            return None
+        trial, missing = batch[0], set(asked).difference(offsets)
+        self._note_removed(missing)
+        chosen = [offset for offset in asked if offset not in missing]
+        self._jobs.withdraw(set(chosen))
+        trial.batch.update(chosen)
+        trial.worker.reserve.update(chosen)
+        assert trial.worker.call is not None, "a worker without a call has no room"
+        deliveries = [self._jobs.failures(offset) + 1 for offset in chosen]
+        return [Share(trial.worker.call, chosen, deliveries)] if chosen else []
+
+    def unpack(
+        self, span: Span, following: int, dues: Mapping[int, int | str], until: int, now: Time
+    ) -> None:
+        """Take jobs out of a span that was read. The arguments are those of `Spans.take`."""
+        taken, missing = self.state.spans.take(span, following, dues, until)
+        self._count_removed(missing, lost=missing if self._purged <= span.first < self._begin else 0)
+        due_now = {offset for offset, due in taken.items() if due <= now.wall}
+        self._jobs.plain |= due_now
+        self._released |= due_now
+        self._jobs.make_ready(due_now)
+        for offset in taken.keys() - due_now:
+            self._jobs.delay(offset, taken[offset])
+        # A new leader that found a job still in its span would confirm it as done, and deliver it later.
+        self._awaited_write = self.begun + 1
+        self.changed = self.urgent = True
 
     def _read_on(
         self, following: int, offsets: list[int], dues: Mapping[int, int | str], room: int, now: Time
     ) -> list[int]:
         """Open the jobs of new messages until `room` of them are due. Returns those."""
-        jobs, state = self._jobs, self.state
+        jobs, state, vacancies = self._jobs, self.state, self.vacancies
         if dues or state.ahead:
             chosen: list[int] = []
             count = len(offsets)
             for index, offset in enumerate(offsets):
-                if len(chosen) >= room or len(jobs) + len(chosen) >= self.max_open:
+                if len(chosen) >= min(room, vacancies):
                     count = index
                     break
-                due = dues.get(offset, 0)
-                if offset in state.ahead:
+                due, known = dues.get(offset, 0), offset in state.ahead
+                if due and isinstance(due, int):
+                    # Few delayed jobs are cheaper to keep than to read again.
+                    many = self.use_spans and len(jobs.delayed) >= self.max_open // 10
+                    if state.spans.offer(offset, due, now.wall, wanted=many and not known):
+                        continue
+                if known:
                     state.ahead.remove(offset)
                 elif isinstance(due, str):
                     self._condemn(offset, due)
+                    vacancies -= 1
                 elif due > now.wall:
                     jobs.delay(offset, due)
                 else:
                     chosen.append(offset)
         else:
-            chosen = offsets[: max(0, min(room, self.max_open - len(jobs)))]
+            chosen = offsets[: min(room, vacancies)]
             count = len(chosen)
         jobs.plain.update(chosen)
-        self._counts.removed += self._advance(offsets[count] if count < len(offsets) else following, count)
+        self._counts.removed += self.advance(offsets[count] if count < len(offsets) else following, count)
         return chosen
 
-    def _advance(self, following: int, read: int) -> int:
+    def advance(self, following: int, read: int) -> int:
         """Move `next` past `read` messages. Returns how many other jobs were in between."""
         state = self.state
         skipped = following - state.next - read
@@ -455,11 +562,13 @@ class Queue:
             for worker in workers:
                 call = worker.call
                 assert call is not None, "a worker without a call takes no jobs"
-                part = offsets[at : at + min(each, call.credit - worker.held)]
+                part = offsets[at : at + min(each, worker.room)]
                 if not part:
                     break
                 at += len(part)
                 worker.reserve.update(part)
+                if again:
+                    worker.flagged = worker.flagged & worker.reserve | set(part)
                 del self._hungry[worker]
                 self._note_room(worker)
                 shares.append(Share(call, part, [self._jobs.failures(o) + 1 for o in part] if again else ()))
@@ -467,16 +576,25 @@ class Queue:
 
     # -- removed messages --------------------------------------------------------------------------------
 
-    def trim(self, begin: int) -> None:
-        """Drop the jobs below the first offset of the log, unless workers have them or letters replace
-        them."""
+    def trim(self, begin: int, purged: int = 0) -> None:
+        """Drop the jobs below the first offset of the log, unless workers have them or letters replace them.
+
+        An operator has removed the messages below `purged`. The jobs from there on count as lost.
+        """
         if begin <= self._begin:
             return
-        self._begin, jobs = begin, self._jobs
-        waiting = (*jobs.ready[: bisect_left(jobs.ready, begin)], *jobs.delayed)
+        self._begin, self._purged = begin, purged
+        jobs, state = self._jobs, self.state
+        waiting = (*between(jobs.ready, 0, begin), *jobs.suspects, *jobs.deferred, *jobs.delayed)
         self._note_removed({each for each in waiting if each < begin and self.letter_of(each) == NO_LETTER})
-        if self.state.next < begin:
-            self._counts.removed += self._advance(begin, 0)
+        for span in [each for each in state.spans if each.end <= begin]:
+            state.spans.remove(span)
+            self._count_removed(span.count, lost=span.count if span.end > purged else 0)
+        if state.next < min(begin, purged):
+            self._count_removed(self.advance(min(begin, purged), 0), lost=0)
+        if state.next < begin:
+            count = self.advance(begin, 0)
+            self._count_removed(count, lost=count)
 
     def check_log(self, epochs: Iterable[tuple[int, int]], next_offset: int) -> bool:
         """Go back if the log has lost messages that were read, because new ones get their offsets. Call this
@@ -488,11 +606,16 @@ class Queue:
         if kept >= max(state.next, max(state.ahead, default=0) + bool(state.ahead)):
             return False
         lost = {offset for offset in (*jobs.plain, *jobs.tracked) if offset >= kept}
-        for worker in self._workers.values():
-            worker.started -= lost
-        for offset in lost:
-            jobs.dying.pop(offset, None)
-        self._note_removed(lost)
+        self.revoke(lost)
+        count = len(lost)
+        for span in [each for each in state.spans if each.end > kept]:
+            state.spans.remove(span)
+            left = max(0, min(span.count, kept - span.first))  # at most; its next read finds out
+            if left:
+                state.spans.add(replace(span, end=kept, count=left))
+            count += span.count - left
+        if state.copied_end is None:  # otherwise this stream never had their messages
+            self._count_removed(count, lost=0)
         state.next, state.ahead = min(kept, state.next), {each for each in state.ahead if each < kept}
         self._reused_from, self.changed = kept, True
         return True
@@ -504,7 +627,7 @@ class Queue:
 
     def postpone(self, offsets: Iterable[int], due: int) -> None:
         """Delay ready jobs that cannot be read now, so that they hold up no others."""
-        ready = set(offsets).intersection(self._jobs.ready)
+        ready = set(offsets).intersection((*self._jobs.ready, *self._jobs.suspects))
         self._jobs.withdraw(ready)
         for offset in ready:
             self._jobs.delay(offset, due)
@@ -512,8 +635,14 @@ class Queue:
     def _note_removed(self, offsets: set[int]) -> None:
         self._jobs.withdraw(offsets)
         self._jobs.finish(offsets)
-        self._counts.removed += len(offsets)
-        self.changed |= bool(offsets)
+        self._count_removed(len(offsets), lost=sum(self._purged <= each < self._begin for each in offsets))
+
+    def _count_removed(self, count: int, *, lost: int) -> None:
+        self._counts.removed += count
+        self.changed |= bool(count)
+        if lost:
+            self._counts.lost += lost
+            self.state.lost_at = self._ticked.wall
 
     # -- dead letters ------------------------------------------------------------------------------------
 
@@ -530,7 +659,9 @@ class Queue:
         letters, gone = self.state.letters, self._counts.dead
         if stream_id == letters.stream_id:
             return 0
-        letters.stream_id, letters.first, letters.until = stream_id, 0, 0
+        letters.stream_id, letters.until = stream_id, 0
+        self.skip_letters(0)
+        letters.settled.clear()
         self._counts.dead = 0
         for offset in self._jobs.dying:
             self._jobs.change(offset).since = 0
@@ -547,54 +678,45 @@ class Queue:
             oldest = next(iter(letters.recent))
             del letters.recent[oldest]
             letters.unknown_below = max(letters.unknown_below, oldest + 1)
-        self._jobs.finish({*stored, *removed})
+        self._jobs.finish(set(stored))
+        self._note_removed(set(removed))
         letters.until = max(letters.until, until)
         self._counts.dead += len(stored)
         self._counts.dead_letters += len(stored)
-        self._counts.removed += len(removed)
         self._dead_changed = self.changed = True
 
-    def revive(self, found: Mapping[int, int], following: int) -> int:
-        """Open dead jobs again. No letter of a dying job may be stored meanwhile.
+    def revive(self, found: Mapping[int, int]) -> int:
+        """Open dead jobs again, and return how many. No letter of a dying job may be stored meanwhile.
 
         Arguments:
-            found: the offsets of the jobs, each with that of its letter.
-            following: the offset up to which all letters were found.
-
-        Returns how many are open again.
+            found: the offsets of the jobs, each with that of its letter. The caller skips or settles these.
         """
-        revived = [offset for offset in found if self._was_read(offset) and offset not in self._jobs]
+        revived = [offset for offset in found if self.was_read(offset) and offset not in self._jobs]
         for offset in revived:
             self._jobs.change(offset).letter = found[offset]
             self.state.letters.recent.pop(offset, None)
         self._jobs.make_ready(revived)
-        self.state.letters.first = following
         self._counts.dead = max(0, self._counts.dead - len(revived))
         self._dead_changed = self.changed = True
         return len(revived)
 
+    def skip_letters(self, following: int) -> None:
+        """Note that no job with a letter below an offset is dead any more."""
+        letters = self.state.letters
+        letters.first = following
+        letters.settled = {offset for offset in letters.settled if offset >= following}
+        self._dead_changed = self.changed = True
+
+    def settle_letters(self, offsets: Iterable[int], dropped: int = 0) -> None:
+        """Note that the jobs of some letters are not dead any more. `dropped` of them were not revived."""
+        self.state.letters.settled.update(offsets)
+        self._counts.dead = max(0, self._counts.dead - dropped)
+        self.skip_letters(self.state.letters.first if self._counts.dead else self.state.letters.until)
+
     def forget_dead(self) -> int:
         """Let the dead jobs stay dead for ever. Returns their number."""
         count, self._counts.dead = self._counts.dead, 0
-        self.state.letters.first = self.state.letters.until
-        self.changed = True
-        return count
-
-    def purge(self) -> int:
-        """Drop all jobs but the dying ones. Returns their number."""
-        jobs = self._jobs
-        for worker in self._workers.values():
-            if worker.call is not None and worker.held:
-                worker.call.lost |= worker.reserve | worker.started
-                self.news[worker.call] = None
-            worker.reserve, worker.started = set(), set()
-            self._note_room(worker)
-        dropped = (jobs.plain | jobs.tracked.keys()) - jobs.dying.keys()
-        jobs.withdraw(dropped)
-        jobs.finish(dropped)
-        count = len(dropped) + self._advance(max(self.end, self.state.next), 0)
-        self._counts.purged += count
-        self.changed = True
+        self.skip_letters(self.state.letters.until)
         return count
 
     # -- storing -----------------------------------------------------------------------------------------
@@ -604,6 +726,7 @@ class Queue:
         assert self.begun == self.written, "a write is running"
         parts = encode(self.state, workers=self._workers_changed, dead=self._dead_changed)
         self._jobs.changed_pages.clear()
+        self.state.spans.changed_parts.clear()
         self._workers_changed = self._dead_changed = self.changed = self.urgent = False
         self._confirming, self._unconfirmed = self._unconfirmed, {}
         self._results_writing, self._results = self._results, 0
@@ -620,3 +743,13 @@ class Queue:
         for worker in self._workers.values():
             if worker.known_from == self.written:
                 self._note_room(worker)
+
+
+def _nearby(offsets: list[int]) -> tuple[int, int]:
+    """Return the range to read for the first of some jobs, and for those that follow closely."""
+    last = offsets[0]
+    for offset in offsets[1:]:
+        if offset - last > NEAR:
+            break
+        last = offset
+    return offsets[0], last + 1

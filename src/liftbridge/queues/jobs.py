@@ -6,7 +6,7 @@ write has only the pages that have changed.
 
 Invariants:
 - An open job is either in `plain` or in `tracked`.
-- It is in one of `ready`, `delayed` and `dying`, or else one worker holds it.
+- It is in one of `ready`, `suspects`, `deferred`, `delayed` and `dying`, or else one worker holds it.
 
 Tests: tests/queues/test_queue_core.py.
 """
@@ -17,11 +17,14 @@ import heapq
 from bisect import bisect_left, insort
 from collections.abc import Collection
 from dataclasses import dataclass
+from itertools import takewhile
 
 # Neighbours share a page. The numbers of pages repeat, so a queue has a limited number of keys.
 PAGE_OFFSETS = 32
 PAGES = 4096
 NO_LETTER = -1
+# A job that was released so often after its start goes to the back.
+DEFERRING_RELEASES = 2
 
 
 @dataclass(slots=True)
@@ -32,8 +35,11 @@ class Job:
         failures: deliveries that have failed. A running one does not count yet.
         due: when it may be delivered, in ns since the epoch.
         letter: the offset of the dead letter from which it came back. That copy replaces a removed message.
-        reason: why it is dying.
+        reason: why it is dying. It may quote the job, so it is never stored: an erasure could not remove it.
         since: if the letter of a dying job is stored already, then at this offset or later.
+        crashes: how many workers have died with it since it last had a result. Above 0, it is a suspect.
+        batch: how many suspects may run together, including this one.
+        releases: how often a worker has given it back after its start.
     """
 
     failures: int = 0
@@ -41,6 +47,9 @@ class Job:
     letter: int = NO_LETTER
     reason: str = ""
     since: int = 0
+    crashes: int = 0
+    batch: int = 0
+    releases: int = 0
 
 
 def page_of(offset: int) -> int:
@@ -52,7 +61,8 @@ class OpenJobs:
     """See the module.
 
     Attributes:
-        ready: the offsets of the jobs that are due, in ascending order.
+        ready, suspects: the offsets of the jobs that are due, in ascending order.
+        deferred: jobs that went to the back, each with the offset up to which other jobs go first.
         dying: jobs that become dead letters, each with the number of the write that stores this.
         pages: the offsets of the tracked jobs on each page.
         changed_pages: those that the next write has to store.
@@ -62,6 +72,8 @@ class OpenJobs:
         self.plain: set[int] = set()
         self.tracked: dict[int, Job] = {}
         self.ready: list[int] = []
+        self.suspects: list[int] = []
+        self.deferred: dict[int, int] = {}
         self.delayed: set[int] = set()
         self.dying: dict[int, int] = {}
         self.pages: dict[int, set[int]] = {}
@@ -91,7 +103,7 @@ class OpenJobs:
         return job
 
     def finish(self, offsets: set[int]) -> None:
-        """Forget open jobs that are neither ready, nor delayed, nor dying."""
+        """Forget open jobs that are in none of the lists."""
         for offset in offsets - self.plain if self.tracked else ():
             del self.tracked[offset]
             page = page_of(offset)
@@ -103,12 +115,18 @@ class OpenJobs:
 
     def make_ready(self, offsets: Collection[int]) -> None:
         """Let open jobs wait for a worker."""
-        if len(offsets) > 16:
-            self.ready += offsets
-            self.ready.sort()
-            return
-        for offset in offsets:
-            insort(self.ready, offset)
+        tracked = self.tracked
+        if suspects := {offset for offset in tracked.keys() & offsets if tracked[offset].crashes}:
+            _insert(self.suspects, suspects)
+            offsets = set(offsets) - suspects
+        _insert(self.ready, offsets)
+
+    def undefer(self, position: float) -> None:
+        """Make the deferred jobs ready that wait for no offset beyond a position."""
+        due = list(takewhile(lambda offset: self.deferred[offset] <= position, self.deferred))
+        for offset in due:
+            del self.deferred[offset]
+        self.make_ready(due)
 
     def delay(self, offset: int, due: int) -> None:
         """Let a job wait for a time."""
@@ -117,14 +135,11 @@ class OpenJobs:
         heapq.heappush(self._timers, (due, offset))
 
     def withdraw(self, offsets: set[int]) -> None:
-        """Take jobs out of `ready` and `delayed`."""
-        if len(offsets) > 16:
-            self.ready = [offset for offset in self.ready if offset not in offsets]
-        else:
-            for offset in offsets:
-                index = bisect_left(self.ready, offset)
-                if self.ready[index : index + 1] == [offset]:
-                    del self.ready[index]
+        """Take jobs out of the lists in which they wait."""
+        _remove(self.ready, offsets)
+        _remove(self.suspects, offsets)
+        for offset in self.deferred.keys() & offsets:
+            del self.deferred[offset]
         self.delayed -= offsets
         if len(self._timers) > 2 * len(self.delayed) + 64:
             self._timers = sorted((self.tracked[offset].due, offset) for offset in self.delayed)
@@ -143,3 +158,27 @@ class OpenJobs:
                 self.delayed.remove(offset)
                 woken.append(offset)
         self.make_ready(woken)
+
+
+def between(rising: list[int], first: int, stop: int) -> list[int]:
+    """Return the offsets of an ascending list that are in a range."""
+    return rising[bisect_left(rising, first) : bisect_left(rising, stop)]
+
+
+def _insert(rising: list[int], offsets: Collection[int]) -> None:
+    if len(offsets) > 16:
+        rising += offsets
+        rising.sort()
+        return
+    for offset in offsets:
+        insort(rising, offset)
+
+
+def _remove(rising: list[int], offsets: set[int]) -> None:
+    if len(offsets) > 16:
+        rising[:] = [offset for offset in rising if offset not in offsets]
+        return
+    for offset in offsets:
+        index = bisect_left(rising, offset)
+        if rising[index : index + 1] == [offset]:
+            del rising[index]

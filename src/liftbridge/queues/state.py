@@ -10,7 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from liftbridge.queues.delays import LongestDelays
 from liftbridge.queues.jobs import OpenJobs
+from liftbridge.queues.spans import Spans
 
 MILLISECOND = 1_000_000
 MAX_RESERVE_MS = 3000
@@ -43,6 +45,7 @@ class Counts:
     purged: int = 0
     dead_letters: int = 0
     dead: int = 0
+    lost: int = 0
 
 
 @dataclass
@@ -52,6 +55,7 @@ class Letters:
     Attributes:
         stream_id: the UUID of their stream. Empty before the first.
         first, until: the letters of the jobs that are dead now are between these offsets.
+        settled: the letters between them whose jobs were retried or dropped one by one.
         recent: the jobs that died last. A late `done` for one of them must not be confirmed.
         unknown_below: other jobs below this offset may have died, too.
         origin: in a restored or mirrored queue, the UUID of the stream that its letters name.
@@ -60,6 +64,7 @@ class Letters:
     stream_id: bytes = b""
     first: int = 0
     until: int = 0
+    settled: set[int] = field(default_factory=set)
     recent: dict[int, None] = field(default_factory=dict)
     unknown_below: int = 0
     origin: bytes = b""
@@ -75,6 +80,9 @@ class Worker:
         active: whether it may start jobs of a reserve, of this leader or an earlier one.
         inherited: whether it may have a reserve of an earlier leader.
         known_from: the number of the write that stores that it is active.
+        flagged: jobs that it got with `deliveries`. A worker reports their start at once; that of other jobs
+            may wait a moment, if they are very short.
+        lost_reserve: whether it fell silent with such other jobs in its reserve. It may have started one.
     """
 
     id: str
@@ -84,6 +92,8 @@ class Worker:
     active: bool = False
     inherited: bool = False
     known_from: int = 0
+    flagged: set[int] = field(default_factory=set)
+    lost_reserve: bool = False
     reserve: set[int] = field(default_factory=set)
     started: set[int] = field(default_factory=set)
     call: Call | None = None
@@ -97,6 +107,15 @@ class Worker:
     def held(self) -> int:
         """How many jobs it has."""
         return len(self.reserve) + len(self.started)
+
+    @property
+    def room(self) -> int:
+        """How many more jobs it asks for and would read."""
+        return 0 if self.call is None or self.call.blocked else max(0, self.call.credit - self.held)
+
+    def is_known(self, written: int) -> bool:
+        """Whether the state says that it is active, after the write `written`. Only then may it get jobs."""
+        return self.active and self.known_from <= written
 
 
 @dataclass(eq=False, slots=True)
@@ -128,14 +147,19 @@ class QueueState:
         absent: how many offsets from `next` on had no message when the queue was created.
         ahead: offsets from `next` on that an earlier leader has delivered. They are open or finished.
         log_epoch: no message that was read has a later leader epoch.
+        lost_at: when retention last removed one of its jobs, in ns since the epoch.
     """
 
     next: int = 0
     copied_end: int | None = None
     absent: int = 0
     log_epoch: int = 0
+    paused: bool = False
+    lost_at: int = 0
     ahead: set[int] = field(default_factory=set)
     jobs: OpenJobs = field(default_factory=OpenJobs)
+    spans: Spans = field(default_factory=Spans)
+    longest_delays: LongestDelays = field(default_factory=LongestDelays)
     workers: dict[str, Worker] = field(default_factory=dict)
     settings: Settings = field(default_factory=Settings)
     counts: Counts = field(default_factory=Counts)

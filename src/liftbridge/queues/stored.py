@@ -1,7 +1,8 @@
 """Encodes the state of a queue as parts (proto/queue_state.proto), and decodes it.
 
 The head is in every write. It has ranges of offsets, so its size follows the gaps between the open jobs and
-not their number. Reserves are not stored: a new leader waits until they are void.
+not their number. Reserves are not stored: a new leader waits until they are void. No part has anything of the
+content of a job, so erasing its message leaves nothing here.
 
 Tests: tests/queues/test_queue_core.py.
 """
@@ -10,13 +11,20 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import fields
+from dataclasses import asdict, fields
+from itertools import chain
 
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.jobs import OpenJobs
+from liftbridge.queues.delays import LongestDelays
+from liftbridge.queues.jobs import DEFERRING_RELEASES, OpenJobs
+from liftbridge.queues.spans import Span
 from liftbridge.queues.state import Counts, Letters, QueueState, Settings, Time, Worker
 
-HEAD, WORKERS, DEAD, PAGE = "head", "workers", "dead", "page"
+HEAD, WORKERS, DEAD, PAGE, SPAN = "head", "workers", "dead", "page", "span"
+# The feature level that spans, a pause and settled letters need, because earlier servers would ignore them.
+FORMAT_LEVEL = 5
+# Stored in place of the reason of a dying job.
+UNKNOWN_REASON = "the reason is unknown: the leader changed before the dead letter was stored"
 
 
 def ranges_of(offsets: Iterable[int]) -> list[int]:
@@ -52,6 +60,9 @@ def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
         next=state.next,
         absent=state.absent,
         log_epoch=state.log_epoch,
+        paused=state.paused,
+        lost_at=state.lost_at,
+        longest_delays=chain(*state.longest_delays.pairs),
         plain=ranges_of(jobs.plain),
         ahead=ranges_of(state.ahead),
         dead_stream_id=letters.stream_id,
@@ -72,10 +83,17 @@ def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
             active=[worker.active for worker in state.workers.values()],
         ).SerializeToString()
     if dead:
-        recent = pb.RecentlyDead(offsets=letters.recent, unknown_below=letters.unknown_below)
+        recent = pb.RecentlyDead(
+            offsets=letters.recent, unknown_below=letters.unknown_below, settled=ranges_of(letters.settled)
+        )
         parts[DEAD] = recent.SerializeToString()
     for number in jobs.changed_pages:
         parts[f"{PAGE}{number}"] = _page(jobs, list(jobs.pages.get(number, ())))
+    for number in state.spans.changed_parts:
+        spans = state.spans.parts.get(number, {}).values()
+        parts[f"{SPAN}{number}"] = pb.Spans(
+            spans=[pb.Span(**asdict(span)) for span in spans]
+        ).SerializeToString()
     return parts
 
 
@@ -88,7 +106,10 @@ def _page(jobs: OpenJobs, offsets: list[int]) -> bytes:
         letters=[job.letter for job in tracked],
     )
     for offset in jobs.dying.keys() & offsets:
-        page.dying.add(offset=offset, reason=jobs.tracked[offset].reason, since=jobs.tracked[offset].since)
+        page.dying.add(offset=offset, reason=UNKNOWN_REASON, since=jobs.tracked[offset].since)
+    for offset, job in zip(offsets, tracked, strict=True):
+        if job.crashes or job.releases:
+            page.troubled.add(offset=offset, crashes=job.crashes, batch=job.batch, releases=job.releases)
     return page.SerializeToString()
 
 
@@ -104,6 +125,9 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
         copied_end=head.copied_end if head.HasField("copied_end") else None,
         absent=head.absent,
         log_epoch=head.log_epoch,
+        paused=head.paused,
+        lost_at=head.lost_at,
+        longest_delays=LongestDelays(zip(head.longest_delays[::2], head.longest_delays[1::2], strict=True)),
         ahead=offsets_of(head.ahead),
         settings=Settings(*(getattr(head, each.name) for each in fields(Settings))),
         counts=Counts(*(getattr(head, each.name) for each in fields(Counts))),
@@ -111,6 +135,7 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
             head.dead_stream_id,
             head.dead_from,
             head.dead_until,
+            offsets_of(recent.settled),
             dict.fromkeys(recent.offsets),
             recent.unknown_below,
             head.origin,
@@ -130,8 +155,15 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
     for name, part in parts.items():
         if name.startswith(PAGE):
             _add_page(jobs, pb.Page.FromString(part), started, now)
-    jobs.make_ready((jobs.plain | jobs.tracked.keys()) - started - jobs.delayed - jobs.dying.keys())
+        elif name.startswith(SPAN):
+            for span in pb.Spans.FromString(part).spans:
+                state.spans.add(Span(*(getattr(span, each.name) for each in fields(Span))))
+    due = (jobs.plain | jobs.tracked.keys()) - started - jobs.delayed - jobs.dying.keys()
+    back = [offset for offset in due - jobs.plain if jobs.tracked[offset].releases >= DEFERRING_RELEASES]
+    jobs.deferred = dict.fromkeys(sorted(back), state.next)
+    jobs.make_ready(due.difference(back))
     jobs.changed_pages.clear()
+    state.spans.changed_parts.clear()
     return state
 
 
@@ -140,6 +172,9 @@ def _add_page(jobs: OpenJobs, page: pb.Page, started: set[int], now: Time) -> No
         job = jobs.change(dying.offset)
         job.reason, job.since = dying.reason, dying.since
         jobs.dying[dying.offset] = 0
+    for troubled in page.troubled:
+        job = jobs.change(troubled.offset)
+        job.crashes, job.batch, job.releases = troubled.crashes, troubled.batch, troubled.releases
     for offset, failures, due, letter in zip(
         page.offsets, page.failures, page.due, page.letters, strict=True
     ):

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 _TICK = 20 * MILLISECOND
 _NS = 1000  # in a unit of simulated time
-_DELAYED = 13  # each such offset has a delay
 
 
 class Pipe:
@@ -167,7 +166,7 @@ class QueueLeader:
         leased = self._role.leased(self.broker.lease, self.broker.now)
         while leased and (wanted := core.wanted()) is not None:
             now, offsets = self._now(), list(range(*wanted))
-            dues = {offset: now.wall + 50 * MILLISECOND * _NS for offset in offsets if not offset % _DELAYED}
+            dues = {offset: due * _NS for offset in offsets if (due := self.queue.due(offset))}
             for call, part, deliveries in core.offer(*wanted, offsets, dues, now):
                 self._respond(call, leased, [*zip(part, deliveries or [1] * len(part), strict=True)])
         news, core.news = core.news, {}

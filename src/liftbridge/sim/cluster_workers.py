@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 _STEP = 30 * MILLISECOND
 _BAD, _FLAKY = 17, 7  # each such offset fails always, or at its first delivery
+_DELAYS = {13: 50 * MILLISECOND, 11: 1500 * MILLISECOND}  # of each such offset; the longer one is for spans
 _FAULT = 0.01  # the chance of each fault of a worker at a step
 
 
@@ -58,6 +59,7 @@ class SimulatedQueue:
         self.letters: list[int] = []
         self.succeeded: set[int] = set()
         self.confirmed: set[int] = set()
+        self._dues: dict[int, int] = {}
         self._cluster = cluster
         self._story = cluster.checks.stories[where]
         self._leaders: dict[str, QueueLeader] = {}
@@ -68,6 +70,13 @@ class SimulatedQueue:
         """Return the time that a message takes."""
         luck = self.chance.random() if self.faulty else 1.0
         return int(self.chance.random() * (1200 if luck < 0.01 else 150 if luck < 0.04 else 6) * MILLISECOND)
+
+    def due(self, offset: int) -> int:
+        """Return when a job is due, 0 for at once. Its delay counts from its first read."""
+        if offset not in self._dues:
+            delay = max((delay for each, delay in _DELAYS.items() if not offset % each), default=0)
+            self._dues[offset] = delay and self.scheduler.now + delay
+        return self._dues[offset]
 
     def leader(self) -> QueueLeader | None:
         """Return the queue of some broker that believes it leads, if it is loaded."""
@@ -111,7 +120,9 @@ class SimulatedQueue:
     def is_finished(self) -> bool:
         """Whether the leader has no open jobs and no unread messages."""
         core = self._core()
-        return core is not None and not len(core.state.jobs) and core.state.next >= core.end
+        if core is None or len(core.state.jobs) or core.state.spans.count:
+            return False
+        return core.state.next >= core.end
 
     def check(self) -> None:
         """Check how the jobs have ended. Raises Violation."""

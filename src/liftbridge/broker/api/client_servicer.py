@@ -113,6 +113,7 @@ class ApiServicer(api_grpc.APIServicer):
         self._controller = controller = parts[Metadata].controller
         self._streams = streams = parts[Partitions].streams
         self._publisher = parts[Partitions].publisher
+        self._retentions = parts[Partitions].retentions
         self._readiness = parts[Partitions].readiness
         self._pausing = parts[Partitions].pausing
         self._authorizer = authorizer = parts[Access].authorizer
@@ -428,6 +429,9 @@ class ApiServicer(api_grpc.APIServicer):
                 StatusCode.INVALID_ARGUMENT,
                 f"unknown ack policy {message.ackPolicy}; it is LEADER, ALL or NONE",
             )
+        if message.headers:
+            streams = [message.stream] if message.stream else self._publisher.paths.recorders(message.subject)
+            self._retentions.check(message, streams)
 
         async def begin() -> None:
             await ready()

@@ -39,7 +39,8 @@ from liftbridge.broker.internal_streams.publisher import InternalPublisher
 from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroups
 from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.parts import Part, Parts, ServerStartError
+from liftbridge.broker.parts import Part, Parts, ServerProblem, ServerStartError
+from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
 from liftbridge.broker.queues.queues import Queues
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.exposition import Families
@@ -169,7 +170,14 @@ class Api(Part):
             await self._clients.finish_publishing()
         await self._connections.rpc.shutdown(GRACE_SECONDS)
 
+    def problems(self) -> list[ServerProblem]:
+        return [problem for found in self._queue_problems().values() for problem in found[:MAX_REPORTED]]
+
+    def _queue_problems(self) -> dict[str, list[ServerProblem]]:
+        return by_cause(self._partitions.streams, () if self._queues is None else self._queues.loaded())
+
     def add_metrics(self, found: Families) -> None:
+        add_problem_metrics(found, self._queue_problems())
         if self._queues is not None:
             self._queues.add_metrics(found)
         if self._group_lags is None:

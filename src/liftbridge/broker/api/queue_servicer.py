@@ -129,6 +129,25 @@ class QueueServicer(queue_grpc.QueueServicer):
     ) -> pb.PurgeQueueResponse:
         return await self.admin.purge(input_message)
 
+    async def ListDeadJobs(
+        self, input_message: pb.ListDeadJobsRequest, request: Request
+    ) -> pb.ListDeadJobsResponse:
+        return await self.admin.dead_jobs(input_message)
+
+    async def RetryJob(self, input_message: pb.RetryJobRequest, request: Request) -> pb.RetryJobResponse:
+        return await self.admin.retry_job(input_message)
+
+    async def DropJob(self, input_message: pb.DropJobRequest, request: Request) -> pb.DropJobResponse:
+        return await self.admin.drop_job(input_message)
+
+    async def SetQueuePaused(
+        self, input_message: pb.SetQueuePausedRequest, request: Request
+    ) -> pb.SetQueuePausedResponse:
+        return await self.admin.set_paused(input_message)
+
+    async def SeekQueue(self, input_message: pb.SeekQueueRequest, request: Request) -> pb.SeekQueueResponse:
+        return await self.admin.seek(input_message)
+
 
 async def _receive(queue: RunningQueue, sender: Sender, requests: AsyncIterator[Frames]) -> None:
     async for frames in requests:

@@ -26,6 +26,7 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
+from liftbridge.broker.queues.dead_letters import extend_retention
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.model import Stream
@@ -88,6 +89,8 @@ class StreamAdmin:
 
         stream = await self._controller.change(operation)
         assert isinstance(stream, Stream), stream
+        if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
+            await extend_retention(self._config, self._controller, stream.name, edited=True)
         if added or removed:
             with trio.move_on_after(LEADERS_SECONDS):
                 await self._readiness.wait(stream)

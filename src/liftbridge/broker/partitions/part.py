@@ -26,6 +26,7 @@ from liftbridge.broker.partitions.cleaner import Cleaner
 from liftbridge.broker.partitions.eraser import Eraser
 from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
+from liftbridge.broker.partitions.long_delays import Retentions
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import Pausing
 from liftbridge.broker.partitions.publisher import Publisher
@@ -53,6 +54,7 @@ class Partitions(Part):
     Attributes:
         streams: the partitions.
         publisher: publishes to partitions, here and on other servers.
+        retentions: how long streams keep messages, for the check of delays.
         readiness, pausing: wait for partitions, pause and resume them.
         transfer: transfers their leaderships to other servers.
         local: what the controller asks this server about them.
@@ -77,6 +79,7 @@ class Partitions(Part):
             clock=storage.clock.now,
         )
         self.publisher = Publisher(connections.publishes, config.clustering.namespace, parts.turn)
+        self.retentions = self.publisher.routes.retentions = Retentions(config, controller)
         self.streams = Streams(
             config,
             parts.data.path,

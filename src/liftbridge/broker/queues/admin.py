@@ -1,4 +1,4 @@
-"""Lists, describes and purges queues, and retries their dead jobs, whichever servers lead their partitions.
+"""Answers the calls of operators about queues, whichever servers lead their partitions.
 
 A queue exists as soon as one of its partitions has a state. In the others, all messages are waiting.
 
@@ -7,22 +7,30 @@ Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.p
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
 
 import trio
+from google.protobuf.message import Message
 
-from liftbridge.broker.partitions.partition import State
-from liftbridge.broker.queues.dead_letters import SUFFIX
+from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.queues.commands import change_job, seek
 from liftbridge.broker.queues.description import describe, open_jobs
+from liftbridge.broker.queues.leaders import Answer
 from liftbridge.broker.queues.queues import Queues, fence_of
-from liftbridge.broker.queues.running import now
+from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.features import check_support
+from liftbridge.metadata.pausing import chosen_partitions
 from liftbridge.metadata.validation import shown
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.proto import queue_state_pb2
-from liftbridge.proto.queue_state_pb2 import Name, PartitionRequest
+from liftbridge.proto.queue_state_pb2 import Changed, Name, PartitionRequest
+from liftbridge.queues import commands
 from liftbridge.queues.state import QueueState
-from liftbridge.queues.stored import HEAD, decode
+from liftbridge.queues.stored import FORMAT_LEVEL, HEAD, decode
 from liftbridge.queues.table import Request
 from liftbridge.rpc import RpcFailedError, Status, StatusCode, rpc_error
 from liftbridge.rpc.errors import status_of
@@ -31,10 +39,26 @@ DESCRIBE, CHANGE = "queues.describe", "queues.change"
 DESCRIBE_SECONDS = 3.0
 CHANGE_SECONDS = 60.0
 PARTITIONS_AT_ONCE = 64
+DEFAULT_LISTED, MAX_LISTED = 100, 1000
 _PURGES = {
     pb.PurgeQueueRequest.OPEN: PartitionRequest.PURGE_OPEN,
     pb.PurgeQueueRequest.DEAD: PartitionRequest.PURGE_DEAD,
     pb.PurgeQueueRequest.QUEUE: PartitionRequest.DELETE,
+    pb.PurgeQueueRequest.LOST: PartitionRequest.FORGET_LOST,
+}
+# These have nothing to do in a partition where the queue has no state yet.
+_NEED_NO_STATE = (
+    PartitionRequest.RETRY,
+    PartitionRequest.PURGE_DEAD,
+    PartitionRequest.FORGET_LOST,
+    PartitionRequest.RESUME,
+)
+# These store what version 0.3 would ignore.
+_NEW_FORMATS = {
+    PartitionRequest.RETRY_JOB: "retrying a single job",
+    PartitionRequest.DROP_JOB: "dropping a single job",
+    PartitionRequest.PAUSE: "pausing a queue",
+    PartitionRequest.SEEK: "moving a queue",
 }
 
 
@@ -80,42 +104,57 @@ class QueueAdmin:
         names = await self.names(stream, group)
         async with trio.open_nursery() as nursery:
             for name, of in names:
-                queue = response.queues.add(stream=name, group=of, dead_stream=name + SUFFIX)
+                queue = response.queues.add(stream=name, group=of, dead_stream=name + DEAD_LETTER_SUFFIX)
                 for model in self._leaders.state.streams[name].partitions:
                     nursery.start_soon(
                         fill, queue, queue.partitions.add(partition=model.id, leader=model.leader)
                     )
         return response
 
-    async def _answer_describe(self, request: PartitionRequest) -> pb.QueueDescription:
-        name, limit = request.name, ""
+    async def _state(self, name: Name) -> tuple[Partition, QueueState | None, RunningQueue | None]:
+        """Return a queue that this server leads, for reading. That neither resumes a paused partition nor
+        loads the copied queue of a mirror."""
         partition = self._leaders.streams.partition(name.stream, name.partition)
-        state: QueueState | None = None
-        if partition is not None and partition.state is State.PAUSED:  # looking at it must not resume it
-            asked = Request(kind=Request.READ, fence=fence_of(partition, name.group))
-            parts = (await self._queues.store.ask(asked)).parts
-            state = await trio.to_thread.run_sync(decode, parts, now()) if HEAD in parts else None
-            if partition.data.bounds is None:
-                text = (
-                    f"{partition} is paused, and was not open since its server started; a worker resumes it"
-                )
-                raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
-        else:
+        if partition is None or partition.state is not State.PAUSED:
             queue = await self._queues.get((name.stream, name.partition, name.group), create=False)
-            if queue is None:
-                partition, _ = await self._leaders.leading(name.stream, name.partition)
-            else:
+            if queue is not None:
                 queue.tick()
-                partition, state, limit = queue.partition, queue.core.state, queue.limit
+                return queue.partition, queue.core.state, queue
+            partition, _ = await self._leaders.leading(name.stream, name.partition)
+        asked = Request(kind=Request.READ, fence=fence_of(partition, name.group))
+        parts = (await self._queues.store.ask(asked)).parts
+        return partition, await trio.to_thread.run_sync(decode, parts, now()) if HEAD in parts else None, None
+
+    async def _answer_describe(self, request: PartitionRequest) -> pb.QueueDescription:
+        partition, state, queue = await self._state(request.name)
+        if partition.data.bounds is None:
+            text = f"{partition} is paused, and was not open since its server started; a worker resumes it"
+            raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
         answer = pb.QueueDescription(**vars(state.settings) if state else {})
         shown_jobs = open_jobs(state) if state else []
-        answer.partitions.append(await describe(state or QueueState(), partition, limit))
+        answer.partitions.append(
+            await describe(state or QueueState(), partition, queue.limit if queue else "")
+        )
         answer.partitions[0].open_jobs.extend(shown_jobs)
         return answer
 
+    async def dead_jobs(self, request: pb.ListDeadJobsRequest) -> pb.ListDeadJobsResponse:
+        """List the dead jobs of a queue, in the order of their letters."""
+        if request.limit > MAX_LISTED:
+            raise rpc_error(
+                StatusCode.INVALID_ARGUMENT, f"the limit is {request.limit}; at most {MAX_LISTED} is allowed"
+            )
+        limit = request.limit or DEFAULT_LISTED
+        request.limit = limit + 1
+        answers = await self._ask_all(request, PartitionRequest.LIST_DEAD, pb.ListDeadJobsResponse)
+        jobs = heapq.nsmallest(
+            limit + 1, (job for each in answers for job in each.jobs), key=lambda job: job.letter
+        )
+        return pb.ListDeadJobsResponse(jobs=jobs[:limit], next=jobs[-1].letter if len(jobs) > limit else 0)
+
     async def retry(self, request: pb.RetryDeadJobsRequest) -> pb.RetryDeadJobsResponse:
         """Open the dead jobs of a queue again."""
-        done = await self._change(request.stream, request.group, PartitionRequest.RETRY)
+        done = await self._ask_all(request, PartitionRequest.RETRY, Changed)
         return pb.RetryDeadJobsResponse(
             retried=sum(each.jobs for each in done),
             remaining=sum(each.remaining for each in done),
@@ -125,63 +164,145 @@ class QueueAdmin:
     async def purge(self, request: pb.PurgeQueueRequest) -> pb.PurgeQueueResponse:
         """Drop jobs of a queue."""
         if request.what not in _PURGES:
-            raise rpc_error(StatusCode.INVALID_ARGUMENT, f"`what` is {request.what}, not OPEN, DEAD or QUEUE")
-        done = await self._change(request.stream, request.group, _PURGES[request.what])
+            text = f"`what` is {request.what}, not OPEN, DEAD, QUEUE or LOST"
+            raise rpc_error(StatusCode.INVALID_ARGUMENT, text)
+        done = await self._ask_all(request, _PURGES[request.what], Changed)
         return pb.PurgeQueueResponse(purged=sum(each.jobs for each in done))
 
-    async def _change(
-        self, stream: str, group: str, kind: PartitionRequest.Kind
-    ) -> Sequence[queue_state_pb2.Changed]:
+    async def retry_job(self, request: pb.RetryJobRequest) -> pb.RetryJobResponse:
+        """Make one job due."""
+        kind, partitions = PartitionRequest.RETRY_JOB, [request.partition]
+        return (await self._ask_all(request, kind, pb.RetryJobResponse, partitions))[0]
+
+    async def drop_job(self, request: pb.DropJobRequest) -> pb.DropJobResponse:
+        """Drop one job."""
+        kind, partitions = PartitionRequest.DROP_JOB, [request.partition]
+        return (await self._ask_all(request, kind, pb.DropJobResponse, partitions))[0]
+
+    async def set_paused(self, request: pb.SetQueuePausedRequest) -> pb.SetQueuePausedResponse:
+        """Pause or resume a queue."""
+        kind = PartitionRequest.PAUSE if request.paused else PartitionRequest.RESUME
+        return pb.SetQueuePausedResponse(
+            held=sum(each.jobs for each in await self._ask_all(request, kind, Changed))
+        )
+
+    async def seek(self, request: pb.SeekQueueRequest) -> pb.SeekQueueResponse:
+        """Move a queue."""
+        target = request.WhichOneof("target")
+        if target is None or (target in ("earliest", "latest") and not getattr(request, target)):
+            raise rpc_error(StatusCode.INVALID_ARGUMENT, "give one of earliest, latest, offset and time")
+        if request.offset < 0:
+            raise rpc_error(
+                StatusCode.INVALID_ARGUMENT, f"an offset cannot be negative, got {request.offset}"
+            )
+        positions = await self._ask_all(request, PartitionRequest.SEEK, pb.QueuePosition, request.partitions)
+        positions.sort(key=lambda each: each.partition)
+        return pb.SeekQueueResponse(positions=positions)
+
+    async def _ask_all(
+        self,
+        request: Any,
+        kind: PartitionRequest.Kind,
+        answer_type: type[Answer],
+        partitions: Sequence[int] = (),
+    ) -> list[Answer]:
+        """Pass an operator's request to the leaders of some partitions of its queue, by default of all."""
+        stream, group = request.stream, request.group
         if not stream or not group:
             raise rpc_error(StatusCode.INVALID_ARGUMENT, "a queue is named by a stream and a group")
         if not await self.names(stream, group):
             text = f"stream {shown(stream)} has no queue {shown(group)}; `liftbridge queue list` shows all"
             raise rpc_error(StatusCode.NOT_FOUND, text)
-        done: list[queue_state_pb2.Changed] = []
+        numbers = chosen_partitions(self._leaders.state.stream(stream), partitions)
+        await self._check_level(kind, dry_run=getattr(request, "dry_run", False))
+        done: list[Answer] = []
         failed: dict[int, Status] = {}
-        limiter = trio.Semaphore(PARTITIONS_AT_ONCE)
+        limiter, encoded = trio.Semaphore(PARTITIONS_AT_ONCE), request.SerializeToString()
 
-        async def change(number: int) -> None:
-            request = PartitionRequest(kind=kind, name=Name(stream=stream, partition=number, group=group))
+        async def ask(number: int) -> None:
+            name = Name(stream=stream, partition=number, group=group)
+            asked = PartitionRequest(kind=kind, name=name, request=encoded)
             try:
                 async with limiter:
-                    ask = self._leaders.ask
                     done.append(
-                        await ask((stream, number), CHANGE, request, queue_state_pb2.Changed, CHANGE_SECONDS)
+                        await self._leaders.ask((stream, number), CHANGE, asked, answer_type, CHANGE_SECONDS)
                     )
             except (RpcFailedError, MetadataError) as error:
                 failed[number] = _status(error)
 
         async with trio.open_nursery() as nursery:
-            for model in self._leaders.state.stream(stream).partitions:
-                nursery.start_soon(change, model.id)
+            for number in numbers:
+                nursery.start_soon(ask, number)
         if failed:
-            first = failed[min(failed)]
-            text = (
-                f"{len(done)} partitions are changed, and {len(failed)} may not be; partition {min(failed)}"
-            )
+            first, text = failed[min(failed)], f"partition {min(failed)}"
+            if kind != PartitionRequest.LIST_DEAD and len(numbers) > 1:
+                text = f"{len(done)} partitions are changed, and {len(failed)} may not be; {text}"
             raise rpc_error(first.status_code, f"{text}: {first.status_message}")
         return done
 
-    async def _answer_change(self, request: PartitionRequest) -> queue_state_pb2.Changed:
+    async def _check_level(self, kind: PartitionRequest.Kind, *, dry_run: bool) -> None:
+        if kind in _NEW_FORMATS and not dry_run:
+            await self._leaders.controller.require_level(FORMAT_LEVEL, _NEW_FORMATS[kind])
+        elif kind > PartitionRequest.DELETE:
+            check_support(FORMAT_LEVEL, self._leaders.state.brokers.values(), "this call for queues")
+
+    async def _answer_change(self, request: PartitionRequest) -> Message:
         name, kind = request.name, request.kind
-        purges = kind in (PartitionRequest.PURGE_OPEN, PartitionRequest.DELETE)
-        queue = await self._queues.get((name.stream, name.partition, name.group), create=purges)
+        if kind == PartitionRequest.LIST_DEAD:
+            return await self._list_dead(name, pb.ListDeadJobsRequest.FromString(request.request))
+        if kind not in PartitionRequest.Kind.values():
+            raise rpc_error(StatusCode.UNIMPLEMENTED, f"this server does not know request {kind} for queues")
+        queue = await self._queues.get(
+            (name.stream, name.partition, name.group), create=kind not in _NEED_NO_STATE
+        )
         if queue is None:
-            return queue_state_pb2.Changed()
+            return Changed()
         if kind == PartitionRequest.RETRY:
-            retried, remaining, missing = await queue.retry_dead()
-            return queue_state_pb2.Changed(jobs=retried, remaining=remaining, missing=missing)
+            return await queue.dead_jobs.retry_all()
         if kind == PartitionRequest.PURGE_DEAD:
-            return queue_state_pb2.Changed(jobs=await queue.purge_dead())
-        queue.tick()
-        count = queue.core.purge()
-        if kind == PartitionRequest.DELETE:
-            count += queue.core.forget_dead() + len(queue.core.state.jobs.dying)
-            await queue.delete()
-        else:
-            await queue.stored()
-        return queue_state_pb2.Changed(jobs=count)
+            return Changed(jobs=await queue.dead_jobs.drop_all())
+        if kind == PartitionRequest.RETRY_JOB:
+            offset = pb.RetryJobRequest.FromString(request.request).offset
+            return pb.RetryJobResponse(before=await change_job(queue, offset, retry=True))
+        if kind == PartitionRequest.DROP_JOB:
+            offset = pb.DropJobRequest.FromString(request.request).offset
+            return pb.DropJobResponse(before=await change_job(queue, offset, retry=False))
+        if kind == PartitionRequest.SEEK:
+            return await seek(queue, pb.SeekQueueRequest.FromString(request.request))
+        return Changed(jobs=await _change(queue, kind))
+
+    async def _list_dead(self, name: Name, request: pb.ListDeadJobsRequest) -> pb.ListDeadJobsResponse:
+        partition, state, queue = await self._state(name)
+        if queue is not None and queue.core.state.jobs.dying:
+            # They count as dead already. If their letters cannot be stored, the others are still listed.
+            with trio.move_on_after(DESCRIBE_SECONDS), suppress(RpcFailedError, MetadataError):
+                async with queue.dead_jobs.settled():
+                    pass
+        if state is None:
+            return pb.ListDeadJobsResponse()
+        erased = set(partition.model.erasures.offsets)  # their reasons may quote them
+        jobs = await self._queues.dead_letters.find(
+            partition, name.group, state.letters, request.start, request.limit, skip=erased
+        )
+        return pb.ListDeadJobsResponse(jobs=jobs)
+
+
+async def _change(queue: RunningQueue, kind: PartitionRequest.Kind) -> int:
+    """Make a change that needs no reads. Returns the number of jobs for the response."""
+    queue.tick()
+    core = queue.core
+    if kind == PartitionRequest.DELETE:
+        count = commands.purge(core) + core.forget_dead() + len(core.state.jobs.dying)
+        await queue.delete()
+        return count
+    if kind == PartitionRequest.PURGE_OPEN:
+        count = commands.purge(core)
+    elif kind == PartitionRequest.FORGET_LOST:
+        count = commands.forget_lost(core)
+    else:
+        count = commands.set_paused(core, paused=kind == PartitionRequest.PAUSE)
+    await queue.stored()
+    return count
 
 
 def _status(error: RpcFailedError | MetadataError) -> Status:

@@ -1,7 +1,8 @@
 """Stores dead letters in the stream `<stream>.dead`, each once, and finds them again.
 
 The first letter creates the stream. Its subject is below the namespace of the cluster, which no other stream
-records, whatever its wildcards are. A stream of that name that exists already is used as it is.
+records, whatever its wildcards are. A stream of that name that exists already is used as it is,
+but it does not inherit a default retention that would remove letters before their jobs.
 
 A leader of a queue can die between storing a letter and noting that. So each dying job has an offset from
 which its letter may exist, and the leader of the dead-letter stream looks there before it appends.
@@ -13,27 +14,33 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Container, Sequence
 from contextlib import aclosing
+from dataclasses import replace
+from itertools import zip_longest
 
 import trio
 
 from liftbridge._log import RecordFilter
+from liftbridge.broker.config import Config
+from liftbridge.broker.config.partition_settings import in_effect, partition_settings
+from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.leading import Leading
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import Leaders, append, committed, scan
 from liftbridge.log import BatchBuilder
-from liftbridge.metadata.model import Stream, StreamSettings
+from liftbridge.metadata.model import Stream, StreamSettings, is_unfinished
 from liftbridge.metadata.operations import CreateStream
 from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.words import ADDED_HEADERS
-from liftbridge.proto import api_pb2
+from liftbridge.metadata.stream_operations import EditStream
+from liftbridge.metadata.validation import dead_letter_namespace, dead_letter_subject
+from liftbridge.metadata.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
+from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.queues.state import Letters
 from liftbridge.rpc import StatusCode, rpc_error
 
 LETTERS = "queues.letters"
-SUFFIX = ".dead"
-HEADER = "Liftbridge-Dead-"
 # The size of the letters in a request or an answer. One letter may be larger.
 MAX_BYTES = 1 << 20
 # These would delay the letter for the workers of its stream, or let a restored one expire.
@@ -42,8 +49,13 @@ _TIMES = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 logger = logging.getLogger("liftbridge.queues")
 
 
+def queue_id(partition: Partition, group: str, letters: Letters) -> str:
+    """Return what identifies the letters of a queue in one partition. A copy of a queue keeps it."""
+    return f"{(letters.origin or partition.stream.stream_id.bytes).hex()}/{partition.model.id}/{group}"
+
+
 def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliveries: int) -> bytes:
-    """Encode the dead letter of a job. `queue` identifies the stream, the partition and the group."""
+    """Encode the dead letter of a job."""
     headers = {
         name: value
         for name, value in job.headers.items()
@@ -60,34 +72,71 @@ def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliver
         "Timestamp": job.timestamp,
         "Deliveries": deliveries,
     }
-    headers |= {HEADER + name: str(value).encode() for name, value in about.items()}
+    headers |= {DEAD_LETTER_HEADER + name: str(value).encode() for name, value in about.items()}
     return api_pb2.Message(key=job.key, value=job.value, headers=headers).SerializeToString()
 
 
 def job_of(letter: api_pb2.Message) -> api_pb2.Message:
     """Return the job that a dead letter is a copy of."""
     about = letter.headers
-    headers = {name: value for name, value in about.items() if not name.startswith(HEADER)}
+    headers = {name: value for name, value in about.items() if not name.startswith(DEAD_LETTER_HEADER)}
     return api_pb2.Message(
         offset=_origin(letter),
         key=letter.key,
         value=letter.value,
-        timestamp=int(about[f"{HEADER}Timestamp"]),
-        stream=about[f"{HEADER}Stream"].decode(),
-        partition=int(about[f"{HEADER}Partition"]),
-        subject=about[f"{HEADER}Subject"].decode(),
-        headers=headers | {"subject": about[f"{HEADER}Subject"]},
+        timestamp=int(about[f"{DEAD_LETTER_HEADER}Timestamp"]),
+        stream=about[f"{DEAD_LETTER_HEADER}Stream"].decode(),
+        partition=int(about[f"{DEAD_LETTER_HEADER}Partition"]),
+        subject=about[f"{DEAD_LETTER_HEADER}Subject"].decode(),
+        headers=headers | {"subject": about[f"{DEAD_LETTER_HEADER}Subject"]},
     )
 
 
 def _origin(letter: api_pb2.Message) -> int:
-    return int(letter.headers[f"{HEADER}Offset"])
+    return int(letter.headers[f"{DEAD_LETTER_HEADER}Offset"])
+
+
+def _longer_retention(config: Config, of: Stream, dead: Stream) -> dict[str, int]:
+    """Return the settings that a dead-letter stream needs in order to keep letters as long as their jobs.
+
+    It has letters of all partitions and groups, so no limit on size would be enough. 0 is no limit.
+    """
+    job, letter = (in_effect(each, partition_settings(config, each)) for each in (of, dead))
+    needed = {name: 0 for name in ("retention_max_bytes", "retention_max_messages") if getattr(letter, name)}
+    job_age, letter_age = job.retention_max_age_ms or 0, letter.retention_max_age_ms or 0
+    if letter_age and (job_age > letter_age or not job_age):
+        needed["retention_max_age_ms"] = job_age
+    return needed
+
+
+async def extend_retention(config: Config, controller: Controller, name: str, *, edited: bool) -> None:
+    """Let the dead-letter stream of a stream keep letters as long as their jobs. Raises MetadataError.
+
+    A limit of its own is the choice of an operator, and stays. The exception is a stream that the server has
+    created, when the retention of the jobs was `edited` later.
+    """
+
+    def extension(state: ClusterState) -> EditStream | None:
+        of, dead = state.streams.get(name), state.streams.get(name + DEAD_LETTER_SUFFIX)
+        if of is None or dead is None or dead.mirror is not None or is_unfinished(dead):
+            return None
+        needed = _longer_retention(config, of, dead)
+        if not edited:
+            needed = {key: value for key, value in needed.items() if getattr(dead.settings, key) is None}
+        elif dead_letter_namespace(dead.name, dead.subject) is None:
+            return None  # it may have nothing to do with queues
+        settings = StreamSettings(**needed)  # type: ignore[arg-type]
+        return EditStream(dead.name, dead.stream_id, settings, (), dead.guarantees) if needed else None
+
+    if extension(controller.state) is not None and await controller.change(extension) is not None:
+        logger.info("stream %s now keeps dead letters as long as their jobs", name + DEAD_LETTER_SUFFIX)
 
 
 class DeadLetters:
     """See the module. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, leaders: Leaders) -> None:
+    def __init__(self, config: Config, leaders: Leaders) -> None:
+        self._config = config
         self._leaders = leaders
         # Not the subject of any stream, so that published copies of letters are not taken for letters.
         self._subject = f"{leaders.controller.namespace}.dead".encode()
@@ -97,20 +146,21 @@ class DeadLetters:
     async def find_stream(self, of: Stream) -> Stream | None:
         """Return the dead-letter stream of a stream, as the controller knows it."""
         await self._leaders.refresh()
-        return self._leaders.state.streams.get(of.name + SUFFIX)
+        return self._leaders.state.streams.get(of.name + DEAD_LETTER_SUFFIX)
 
     async def create_stream(self, of: Stream) -> Stream:
         """Return the dead-letter stream of a stream. A new one is as safe as that stream, if it can be."""
-        controller, name = self._leaders.controller, of.name + SUFFIX
+        controller, name = self._leaders.controller, of.name + DEAD_LETTER_SUFFIX
         wanted = len(of.partitions[0].target)
 
         def creation(state: ClusterState) -> CreateStream | None:
             if name in state.streams:
                 return None
+            inheriting = replace(of, settings=StreamSettings())
             return controller.creation(
                 state,
                 name=name,
-                subject=f"{self._subject.decode()}.{of.stream_id.hex}",
+                subject=dead_letter_subject(controller.namespace, of.stream_id),
                 replication_factor=min(wanted, len(controller.serving_brokers) or 1),
                 partitions=1,
                 settings=StreamSettings(
@@ -120,6 +170,7 @@ class DeadLetters:
                     min_isr=of.settings.min_isr,
                     sync_policy=of.settings.sync_policy,
                     compression=of.settings.compression,
+                    **_longer_retention(self._config, of, inheriting),  # type: ignore[arg-type]
                 ),
             )
 
@@ -132,6 +183,46 @@ class DeadLetters:
                 *(name, replicas, wanted, name, wanted),
             )
         return stream
+
+    async def find(
+        self,
+        of: Partition,
+        group: str,
+        letters: Letters,
+        start: int,
+        most: int,
+        job: int | None = None,
+        skip: Container[int] = (),
+    ) -> list[queue_pb2.DeadJob]:
+        """Return up to `most` dead jobs of a queue from the letter `start` on, or only one `job`.
+        Jobs in `skip` are left out."""
+        found: list[queue_pb2.DeadJob] = []
+        since = max(start, letters.first)
+        stream = await self.find_stream(of.stream) if since < letters.until else None
+        if stream is None or stream.stream_id.bytes != letters.stream_id:
+            return found
+        request = pb.LettersRequest(
+            queue=queue_id(of, group, letters), most=most, job=() if job is None else (job,)
+        )
+        while since < letters.until and len(found) < most:
+            request.since, request.until = since, letters.until
+            answer = await self.ask(stream, request)
+            # Version 0.3 returns only the first two columns.
+            columns = answer.offsets, answer.jobs, answer.reasons, answer.deliveries, answer.timestamps
+            found += (
+                queue_pb2.DeadJob(
+                    partition=of.model.id,
+                    offset=offset,
+                    reason=reason,
+                    deliveries=count,
+                    died=died,
+                    letter=letter,
+                )
+                for letter, offset, reason, count, died in zip_longest(*columns)
+                if letter not in letters.settled and offset not in skip
+            )
+            since = answer.next
+        return found[:most]
 
     async def ask(self, stream: Stream, request: pb.LettersRequest) -> pb.LettersAnswer:
         """Send a request to the leader of a dead-letter stream."""
@@ -179,17 +270,16 @@ class DeadLetters:
     def _scan(
         self, partition: Partition, request: pb.LettersRequest, first: int, limit: int
     ) -> AsyncGenerator[api_pb2.Message, None]:
-        only = RecordFilter(
-            subjects=[self._subjects_in(partition.stream)],
-            headers=[(f"{HEADER}Id".encode(), request.queue.encode())],
-        )
+        headers = [(f"{DEAD_LETTER_HEADER}Id".encode(), request.queue.encode())]
+        headers += [(f"{DEAD_LETTER_HEADER}Offset".encode(), b"%d" % offset) for offset in request.job]
+        only = RecordFilter(subjects=[self._subjects_in(partition.stream)], headers=headers)
         return scan(partition, max(first, partition.model.purged), limit, only)
 
     def _subjects_in(self, stream: Stream) -> bytes:
         """Return the subjects of letters. Restored and mirrored ones have the namespace of their first
         cluster."""
-        records_such = any(each.endswith((SUFFIX, "*", ">")) for each in stream.subjects)
-        return self._subject if records_such else b"*" + SUFFIX.encode()
+        records_such = any(each.endswith((DEAD_LETTER_SUFFIX, "*", ">")) for each in stream.subjects)
+        return self._subject if records_such else b"*" + DEAD_LETTER_SUFFIX.encode()
 
     async def _find(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:
         answer = pb.LettersAnswer(next=request.until)
@@ -200,6 +290,9 @@ class DeadLetters:
                     break
                 answer.offsets.append(letter.offset)
                 answer.jobs.append(_origin(letter))
+                answer.reasons.append(letter.headers[f"{DEAD_LETTER_HEADER}Reason"].decode(errors="replace"))
+                answer.deliveries.append(int(letter.headers[f"{DEAD_LETTER_HEADER}Deliveries"]))
+                answer.timestamps.append(letter.timestamp)
         return answer
 
     async def _read(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:

@@ -18,7 +18,7 @@ from liftbridge.exposition import Families
 from liftbridge.log.counting import count_messages
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.queues.delays import SECOND
-from liftbridge.queues.state import QueueState
+from liftbridge.queues.state import MILLISECOND, QueueState
 
 OPEN_JOBS_SHOWN = 20
 
@@ -27,6 +27,9 @@ _GAUGES = (
     ("queue_started_jobs", "in_progress", "Jobs in progress."),
     ("queue_delayed_jobs", "delayed", "Jobs that are not due yet."),
     ("queue_dead_jobs", "dead", "Dead jobs that were neither retried nor purged."),
+    ("queue_suspect_jobs", "suspects", "Jobs that are retried in isolation, because their worker died."),
+    ("queue_lost_jobs", "lost", "Jobs that retention has removed recently, before they were done."),
+    ("queue_paused", "paused", "1 if the queue is paused."),
 )
 _COUNTERS = (
     ("queue_done_total", "done", "Jobs that are done."),
@@ -51,20 +54,30 @@ async def describe(state: QueueState, partition: Partition, limit: str = "") -> 
     start, end = data.bounds or (0, 0)
     if data.is_open:
         end = data.high_watermark + 1
-    unread = max(state.next, start)
+    unread, wall = max(state.next, start), time.time_ns()
+    # A span is read only when a worker has room. Until then, it is unknown how many of its jobs are due.
+    overdue = {
+        span.first: span.count if span.latest <= wall else 1 for span in state.spans if span.earliest <= wall
+    }
+    due = len(jobs.ready) + len(jobs.suspects) + len(jobs.deferred) + sum(overdue.values())
+    held = [offsets for worker in workers for offsets in (worker.reserve, worker.started) if offsets]
     described = pb.QueuePartition(
         partition=partition.model.id,
         leader=partition.model.leader,
-        waiting=len(jobs.ready) + sum(len(worker.reserve) for worker in workers) - len(state.ahead),
+        waiting=due + sum(len(worker.reserve) for worker in workers) - len(state.ahead),
         in_progress=sum(len(worker.started) for worker in workers),
-        delayed=len(jobs.delayed),
+        delayed=len(jobs.delayed) + state.spans.count - sum(overdue.values()),
+        paused=state.paused,
+        suspects=sum(job.crashes > 0 and offset not in jobs.dying for offset, job in jobs.tracked.items()),
+        longest_delay_ms=longest_delay(state, wall) // MILLISECOND,
         workers=sorted(worker.id for worker in workers if worker.call is not None or worker.started),
         limit=limit,
         **vars(state.counts),
     )
     described.dead += len(jobs.dying)
-    held = (min(each) for worker in workers for each in (worker.reserve, worker.started) if each)
-    oldest = max(start, min((unread, *jobs.ready[:1], *held)))
+    oldest = max(
+        start, min((unread, *jobs.ready[:1], *jobs.suspects[:1], *jobs.deferred, *overdue, *map(min, held)))
+    )
     described.waiting = max(0, described.waiting + await count_unread(partition, unread, end))
     if (described.waiting or described.in_progress) and data.is_open:
         async with aclosing(scan(partition, oldest, end)) as messages:
@@ -73,11 +86,16 @@ async def describe(state: QueueState, partition: Partition, limit: str = "") -> 
     return described
 
 
+def longest_delay(state: QueueState, wall: int) -> int:
+    """Return the longest time in ns from the timestamp of a delayed job until it is due; 0 without one."""
+    return state.longest_delays.longest(wall) if state.jobs.delayed or state.spans.count else 0
+
+
 def open_jobs(state: QueueState) -> list[pb.OpenJob]:
     """Return the open jobs with the most deliveries."""
     jobs = state.jobs
     holders = {offset: worker.id for worker in state.workers.values() for offset in worker.started}
-    failed = (offset for offset, job in jobs.tracked.items() if job.failures)
+    failed = (offset for offset, job in jobs.tracked.items() if job.failures or job.crashes)
     counts = ((-jobs.failures(offset) - (offset in holders), offset) for offset in {*holders, *failed})
     return [
         pb.OpenJob(
@@ -106,7 +124,7 @@ def add_metrics(
     for key, each in described.items() if len(described) <= max_labelled else ():
         labels = {"stream": key[0], "partition": str(key[1]), "group": key[2]}
         for family, field in (*gauges, *counters):
-            family.add(getattr(each, field), **labels)
+            family.add(int(getattr(each, field)), **labels)
         workers.add(len(each.workers), **labels)
         oldest.add(ages[key], **labels)
     found.gauge("queue_oldest_seconds_max", "The largest of them.", max(ages.values(), default=0))

@@ -1,8 +1,8 @@
 """The queues that this server leads: loads them when they are needed, and reports their metrics.
 
-A queue is loaded by its first call, and stays until the leadership ends. With metrics, the server also loads
-the queues that nobody calls, because a queue without workers is the one that needs an alert. That resumes no
-paused partition.
+A queue is loaded by its first call, and stays until the leadership ends. The server also loads the queues
+that nobody calls, because a queue without workers is the one that needs an alert. That resumes no paused
+partition.
 
 Tests: tests/server/test_server_queues.py.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -19,11 +19,12 @@ import trio
 
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.parts import Parts
-from liftbridge.broker.queues.dead_letters import SUFFIX, DeadLetters
+from liftbridge.broker.queues.dead_letters import DeadLetters, extend_retention
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
+from liftbridge.broker.queues.isolation_polls import IsolationPolls
 from liftbridge.broker.queues.leaders import Leaders, deposed
 from liftbridge.broker.queues.loading import Loads
-from liftbridge.broker.queues.running import RunningQueue, now
+from liftbridge.broker.queues.running import RunningQueue, Services, now
 from liftbridge.broker.queues.store import QueueStore
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.exposition import Families
@@ -33,6 +34,7 @@ from liftbridge.metadata.features import QUEUES_LEVEL
 from liftbridge.metadata.model import is_unfinished
 from liftbridge.metadata.operations import DeleteStream
 from liftbridge.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.queues.core import Queue
@@ -60,7 +62,10 @@ class Queues:
         self.leaders = Leaders(parts)
         self.store = QueueStore(self.leaders, tasks)
         self.max_open = parts.config.queues.max_open_jobs
-        self._dead_letters = DeadLetters(self.leaders)
+        self.dead_letters = DeadLetters(parts.config, self.leaders)
+        polls = IsolationPolls(self.leaders, self._reserve_workers)
+        self._services = Services(self.leaders.state, self.store, self.dead_letters, polls)
+        self._config = parts.config
         self._max_metrics = parts.config.http.metrics_max_partitions
         self._tasks = tasks
         self._running: dict[Key, RunningQueue] = {}
@@ -69,8 +74,7 @@ class Queues:
         self._described: dict[Key, queue_pb2.QueuePartition] = {}
         self._stopping = False
         self.leaders.controller.subscribe(self._note)
-        if parts.config.http.listen is not None:
-            tasks.start_soon(self._refresh_regularly)
+        tasks.start_soon(self._refresh_regularly)
 
     def check_usable(self) -> None:
         """Refuse queues if cursors are off, or if a server could not keep their state."""
@@ -97,8 +101,10 @@ class Queues:
             raise _stopping()
         if key[0] in RESERVED_NAMES:
             raise invalid(f"stream {key[0]!r} is the server's own, and has no queues")
-        if len(key[0]) + len(SUFFIX) > MAX_NAME_LENGTH:
-            raise invalid(f"the name of stream {shown(key[0])} is too long to add {SUFFIX} for dead letters")
+        if len(key[0]) + len(DEAD_LETTER_SUFFIX) > MAX_NAME_LENGTH:
+            raise invalid(
+                f"the name of stream {shown(key[0])} is too long to add {DEAD_LETTER_SUFFIX} for dead letters"
+            )
         partition, leading = await self.leaders.leading(*key[:2])
         if create:
             await self.leaders.controller.require_level(QUEUES_LEVEL, "work queues")
@@ -116,6 +122,7 @@ class Queues:
             state = await trio.to_thread.run_sync(decode, answer.parts, now(), overlap)
         elif create:
             state = await _new_state(partition, new_only=new_only and not answer.added)
+            state.paused = answer.added and await self._is_paused(partition, key[2])
         else:
             return
         if self._stopping:
@@ -128,9 +135,7 @@ class Queues:
         elif core.check_log(log.epochs, log.next_offset):
             text = "%s has lost messages that queue %s had read; the queue goes on at offset %d"
             logger.warning(text, partition, shown(key[2]), state.next)
-        queue = self._running[key] = RunningQueue(
-            partition, leading, fence, core, self.store, self._dead_letters
-        )
+        queue = self._running[key] = RunningQueue(partition, leading, fence, core, self._services)
         self._tasks.start_soon(self._run, key, queue)
         await queue.stored()
 
@@ -146,19 +151,37 @@ class Queues:
         answer = await self.store.ask(Request(kind=Request.READ, fence=fence))
         return HEAD in answer.parts and not is_copy(answer.parts)
 
+    async def _is_paused(self, added: Partition, group: str) -> bool:
+        """Whether a queue was paused before a partition was added to its stream."""
+        fence = fence_of(added, group)
+        fence.name.partition = 0
+        parts = (await self.store.ask(Request(kind=Request.READ, fence=fence))).parts
+        return pb.Head.FromString(parts.get(HEAD, b"")).paused
+
+    async def _reserve_workers(self, key: Key, poll: pb.IsolationPoll) -> list[str]:
+        if (queue := await self.get(key, create=False)) is None:
+            return []
+        busy = queue.core.isolation.answer(poll.name.partition, dict(poll.workers), now().steady)
+        queue.step()
+        return busy
+
     async def _run(self, key: Key, queue: RunningQueue) -> None:
         await queue.run()
         if self._running.get(key) is queue:
             del self._running[key]
 
     async def stop(self) -> None:
-        """Confirm the results that have arrived, and end all calls."""
+        """Confirm the results that have arrived, store the letters of dying jobs, and end all calls."""
         self._stopping = True
         running = list(self._running.values())
         with trio.move_on_after(STOP_SECONDS):
             for queue in running:
                 with suppress(RpcFailedError):  # workers send their results to the next leader
                     await queue.stored()
+            for queue in running:
+                with suppress(RpcFailedError, MetadataError):  # the next leader stores them, without reasons
+                    async with queue.dead_jobs.settled():
+                        await queue.stored()
         for queue in running:
             queue.end(_stopping())
 
@@ -176,7 +199,7 @@ class Queues:
             with suppress(RpcFailedError, MetadataError):
                 await self.store.names(number, stream)
 
-    # -- metrics -----------------------------------------------------------------------------------------
+    # -- health and metrics ------------------------------------------------------------------------------
 
     async def _refresh_regularly(self) -> None:
         while True:
@@ -184,13 +207,14 @@ class Queues:
                 self.check_usable()
                 await self._load_all()
             except (RpcFailedError, MetadataError) as error:
-                logger.debug("the metrics may lack queues without workers: %s", error)
+                logger.debug("the health report and the metrics may lack queues without workers: %s", error)
             described = {}
-            for key, queue in list(self._running.items()):
-                if queue.runs:
-                    queue.tick()
-                    with suppress(RpcFailedError):  # it has ended meanwhile
+            for queue in self.loaded():
+                key = queue.name.stream, queue.name.partition, queue.name.group
+                with suppress(RpcFailedError, MetadataError):  # the next round tries again
+                    if self._config.http.listen is not None:
                         described[key] = await describe(queue.core.state, queue.partition, queue.limit)
+                    await extend_retention(self._config, self.leaders.controller, key[0], edited=False)
             self._described = described
             await trio.sleep(REFRESH_SECONDS)
 
@@ -204,6 +228,13 @@ class Queues:
                 partition = self.leaders.streams.partition(name.stream, name.partition)
                 if partition is not None and partition.state is State.LEADING:
                     await self.get((name.stream, name.partition, name.group), create=False)
+
+    def loaded(self) -> Iterator[RunningQueue]:
+        """Yield the queues that run, each brought up to the current time."""
+        for queue in list(self._running.values()):
+            if queue.runs:
+                queue.tick()
+                yield queue
 
     def add_metrics(self, found: Families) -> None:
         """Add the figures of the last refresh."""

@@ -1,7 +1,7 @@
 """A queue in a partition that this server leads: does the I/O for its `Queue` (`queues/core.py`).
 
 Commits and requests of workers call `step`, which reads and sends new jobs in the same turn. Tasks do what
-has to wait: reads from the disk, writes of the state, dead letters, and time.
+has to wait: reads from the disk, writes of the state, dead letters, polls of other partitions, and time.
 
 The object ends with the leadership, or when its state cannot be stored. Workers then call again, and a new
 object loads what was stored.
@@ -9,7 +9,6 @@ object loads what was stored.
 Invariants:
 - Only committed messages become jobs.
 - Nothing is sent after the end.
-- `_letters_turn` is held while letters are stored or looked for.
 
 Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.py.
 """
@@ -19,10 +18,10 @@ from __future__ import annotations
 import logging
 import math
 import time
-import uuid
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
@@ -33,30 +32,30 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.publisher import Signal
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, read_batch
 from liftbridge.broker.queues.calls import Sender
-from liftbridge.broker.queues.dead_letters import MAX_BYTES, SUFFIX, DeadLetters, job_of, letter_of
+from liftbridge.broker.queues.dead_jobs import RETRY_SECONDS, DeadJobs, LettersUnavailableError
+from liftbridge.broker.queues.dead_letters import DeadLetters
+from liftbridge.broker.queues.isolation_polls import IsolationPolls
 from liftbridge.broker.queues.leaders import deposed
 from liftbridge.broker.queues.store import QueueStore
 from liftbridge.grpc_messages import message_frame
 from liftbridge.log import LogError
-from liftbridge.metadata.errors import MetadataError
+from liftbridge.metadata.state import ClusterState
 from liftbridge.metadata.validation import shown
-from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.core import NEAR, Queue
+from liftbridge.queues.core import MAX_DELAYED, Queue
 from liftbridge.queues.delays import SECOND, due_time
-from liftbridge.queues.jobs import NO_LETTER
+from liftbridge.queues.jobs import NO_LETTER, between
 from liftbridge.queues.state import Call, Time
+from liftbridge.queues.stored import FORMAT_LEVEL
 from liftbridge.queues.table import Answer, Request
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
-from liftbridge.rpc.errors import status_of
 
 TICK_SECONDS = 0.25
 # Changes that nobody waits for, such as starts and unhurried results, are stored so much later.
 LAZY_SECONDS = 0.05
-# The pause after dead letters could not be stored or read.
-AGAIN_SECONDS = 1.0
+# Between two polls of the other partitions during a trial. Several fit into the shortest lease.
+POLL_SECONDS = 0.2
 READS_PER_STEP = 4
-LETTERS_AT_ONCE = 1000
 
 logger = logging.getLogger("liftbridge.queues")
 
@@ -64,6 +63,33 @@ logger = logging.getLogger("liftbridge.queues")
 def now() -> Time:
     """Return the current time."""
     return Time(time.monotonic_ns(), time.time_ns())
+
+
+class Services(NamedTuple):
+    """What all queues of a server share."""
+
+    cluster: ClusterState
+    store: QueueStore
+    dead_letters: DeadLetters
+    polls: IsolationPolls
+
+
+class Jobs(NamedTuple):
+    """The messages of a read: the first three results of `jobs_in`, and `due_time` for those with a delay."""
+
+    encoded: bytes
+    offsets: list[int]
+    positions: list[int]
+    dues: dict[int, int | str]
+    delays: list[tuple[int, int]]  # how long each valid delay is, and when it ends
+
+
+def read_jobs(frames: bytes) -> Jobs:
+    """Decode the result of a read."""
+    encoded, offsets, positions, headers = jobs_in(frames)
+    dues = {offset: due_time(timestamp, at, delay) for offset, timestamp, at, delay in headers}
+    delays = [(due - each[1], due) for each in headers if isinstance(due := dues[each[0]], int)]
+    return Jobs(encoded, offsets, positions, dues, delays)
 
 
 class RunningQueue:
@@ -80,39 +106,43 @@ class RunningQueue:
         leading: Leading,
         fence: pb.Fence,
         core: Queue,
-        store: QueueStore,
-        dead_letters: DeadLetters,
+        services: Services,
     ) -> None:
+        self.name = fence.name
         self.partition = partition
         self.core = core
         self.error: RpcFailedError | None = None
         self.limit = ""
         self._leading = leading
         self._fence = fence
-        self._store = store
-        self._dead_letters = dead_letters
-        self._group = fence.name.group
-        origin = uuid.UUID(bytes=core.state.letters.origin or fence.stream_id)
-        self._id = f"{origin.hex}/{fence.name.partition}/{self._group}"
+        self._services = services
+        self.dead_jobs = DeadJobs(self, services.dead_letters)
+        core.isolation.partition = fence.name.partition
         self._senders: dict[Call, Sender] = {}
         self._scope = trio.CancelScope()
-        self._to_read, self._to_write, self._to_bury, self._to_tick = Signal(), Signal(), Signal(), Signal()
+        self._to_read, self._to_write, self._to_poll, self._to_tick = Signal(), Signal(), Signal(), Signal()
         self._reading = False
         self._write_at = self._tick_at = math.inf  # the tasks sleep until then; `_tick_at` is a wall time
         self._wrote = trio.Event()
-        self._letters_turn = trio.Lock()
-        self._letters_problem = ""
+        self._polled: dict[str, bool] = {}
         self._removed, self._removed_at = core.state.counts.removed, -math.inf  # as last logged
 
     def __str__(self) -> str:
-        return f"queue {shown(self._group)} of {self.partition}"
+        return f"queue {shown(self.name.group)} of {self.partition}"
 
     async def run(self) -> None:
         """Run until the end."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    for task in (self._watch, self._read, self._write, self._bury, self._tick):
+                    for task in (
+                        self._watch,
+                        self._read,
+                        self._write,
+                        self.dead_jobs.run,
+                        self._poll,
+                        self._tick,
+                    ):
                         nursery.start_soon(self._until_failure, task)
         except Exception:  # no defect of one queue may stop the server
             logger.exception("%s has failed", self)
@@ -199,6 +229,8 @@ class RunningQueue:
                 core.block(call, blocked=True)
         if core.urgent or (core.changed and self._write_at == math.inf):
             self._to_write.set()
+        if core.isolation.partitions > 1 and core.isolation.poll() != self._polled:
+            self._to_poll.set()
         due = core.state.jobs.next_due
         if (due is not None and due < self._tick_at) or (self._tick_at == math.inf and core.state.workers):
             self._to_tick.set()
@@ -208,7 +240,9 @@ class RunningQueue:
     def _look_at_log(self) -> None:
         data, core = self.partition.data, self.core
         core.end = data.high_watermark + 1
-        core.trim(data.start_offset)
+        core.use_spans = self._services.cluster.in_effect(FORMAT_LEVEL)
+        core.isolation.partitions = len(data.stream.partitions)
+        core.trim(data.start_offset, data.model.purged)
 
     async def _watch(self) -> None:
         while self.runs:
@@ -226,7 +260,7 @@ class RunningQueue:
         for _ in range(READS_PER_STEP):
             if (wanted := core.wanted()) is None:
                 return
-            if core.state.jobs.ready:
+            if wanted[0] != core.state.next or core.state.jobs.ready or core.state.jobs.suspects:
                 break
             try:
                 frames, following = partition.data.log.reader.read_frames(
@@ -239,34 +273,34 @@ class RunningQueue:
         self._to_read.set()
 
     async def _read(self) -> None:
+        core = self.core
         while True:
             await self._to_read.wait()
-            while self.runs and self._leased and (wanted := self.core.wanted()) is not None:
-                ready = self.core.state.jobs.ready
-                again = ready[: bisect_left(ready, wanted[1])]
+            while self.runs and self._leased and (wanted := core.wanted()) is not None:
+                again = self._due(*wanted)
                 try:
-                    frames, following = await self._frames(*wanted, again)
-                except _LettersError as error:
-                    self.core.postpone(error.offsets, time.time_ns() + int(AGAIN_SECONDS * SECOND))
+                    frames, following = await self.read(*wanted, again)
+                except LettersUnavailableError as error:
+                    core.postpone(error.offsets, time.time_ns() + int(RETRY_SECONDS * SECOND))
                 else:
                     # Jobs that became ready meanwhile would be taken for removed if only a letter has them.
-                    late = set(self._with_letters(self._ready_below(following))).difference(again)
+                    late = set(self._with_letters(self._due(wanted[0], following))).difference(again)
                     if self.runs and self._leased and not late:
                         self._deliver(wanted[0], following, frames)
                 self.step()
                 await trio.lowlevel.checkpoint()
             self._reading = False
 
-    def _ready_below(self, limit: int) -> list[int]:
-        ready = self.core.state.jobs.ready
-        return ready[: bisect_left(ready, limit)]
+    def _due(self, first: int, limit: int) -> list[int]:
+        jobs = self.core.state.jobs
+        return between(jobs.ready, first, limit) + between(jobs.suspects, first, limit)
 
     def _with_letters(self, offsets: Iterable[int]) -> list[int]:
         return [offset for offset in offsets if self.core.letter_of(offset) != NO_LETTER]
 
-    async def _frames(self, first: int, limit: int, offsets: Sequence[int]) -> tuple[bytes, int]:
+    async def read(self, first: int, limit: int, offsets: Sequence[int] = ()) -> tuple[bytes, int]:
         """Read messages, and return the offset to continue at. Letters replace those of `offsets` that were
-        removed. Raises _LettersError and RpcFailedError."""
+        removed. Raises RpcFailedError."""
         self.check()
         begin = min(max(first, self.partition.data.start_offset), limit)
         frames, following = await read_batch(self.partition, begin, limit, None, reverse=False)
@@ -274,27 +308,18 @@ class RunningQueue:
         copied = self._with_letters(offset for offset in offsets if offset < following)
         if not (missing := sorted(set(copied).difference(jobs_in(frames)[1])) if copied else []):
             return frames, following
-        request = pb.LettersRequest(queue=self._id, offsets=map(self.core.letter_of, missing))
-        try:
-            stream = await self._dead_letters.find_stream(self.partition.stream)
-            if stream is None or stream.stream_id.bytes != self.core.state.letters.stream_id:
-                return frames, following
-            answer = await self._dead_letters.ask(stream, request)
-        except (RpcFailedError, MetadataError) as error:
-            self._note_letters_problem(error)
-            raise _LettersError(missing) from error
-        if len(answer.offsets) < len(missing):
-            following = missing[len(answer.offsets)]
-        jobs = [job_of(api_pb2.Message.FromString(letter)) for letter in answer.letters]
+        jobs, unread = await self.dead_jobs.copies(missing)
+        following = following if unread is None else unread
         jobs += (job for job in messages_in(frames) if job.offset < following)
         jobs.sort(key=lambda job: job.offset)
         return b"".join(message_frame(job.SerializeToString()) for job in jobs), following
 
     def _deliver(self, first: int, following: int, frames: bytes) -> None:
         core, data = self.core, self.partition.data
-        encoded, offsets, positions, delays = jobs_in(frames)
-        dues = {offset: due_time(timestamp, at, delay) for offset, timestamp, at, delay in delays}
-        for call, part, deliveries in core.offer(first, following, offsets, dues, now()):
+        (encoded, offsets, positions, dues, delays), moment = read_jobs(frames), now()
+        if delays and first == core.state.next:
+            core.state.longest_delays.add(delays, moment.wall)
+        for call, part, deliveries in core.offer(first, following, offsets, dues, moment):
             begin = bisect_left(offsets, part[0])
             stop = begin + len(part)
             if offsets[stop - 1] == part[-1]:
@@ -339,17 +364,20 @@ class RunningQueue:
             self._removed, self._removed_at = removed, time.monotonic()
 
     def _note_limit(self) -> None:
-        core, jobs = self.core, self.core.state.jobs
-        nearly_full = len(jobs) > core.max_open * 0.9 and core.state.next < core.end
-        if not self.limit and core.is_full:
-            self.limit = (
-                f"{self} has {len(jobs)} open jobs, of which {len(jobs.delayed)} are delayed, and takes no "
-                "further messages until some are finished; queues.max.open.jobs is the limit"
-            )
-            if jobs.dying and self._letters_problem:
-                self.limit += f"; {len(jobs.dying)} cannot become dead letters: {self._letters_problem}"
+        core, jobs, congestion = self.core, self.core.state.jobs, self.core.congestion
+        if not self.limit and congestion >= 1:
+            if len(jobs.delayed) >= MAX_DELAYED:
+                reason = f"{len(jobs.delayed)} jobs wait for a retry or a delay, which is the most it keeps"
+            else:
+                reason = (
+                    f"it has {len(jobs) - len(jobs.delayed)} open jobs that are not delayed, and "
+                    "queues.max.open.jobs is the limit"
+                )
+            self.limit = f"{self} is blocked, and takes no further messages until jobs finish: {reason}"
+            if jobs.dying and self.dead_jobs.problem:
+                self.limit += f"; {len(jobs.dying)} cannot become dead letters: {self.dead_jobs.problem}"
             logger.warning("%s", self.limit)
-        elif self.limit and not nearly_full:
+        elif self.limit and congestion <= 0.9:
             self.limit = ""
             logger.info("%s takes further messages again", self)
         else:
@@ -357,6 +385,18 @@ class RunningQueue:
         for call, sender in self._senders.items():
             sender.limit = self.limit
             core.news[call] = None
+
+    # -- isolation ---------------------------------------------------------------------------------------
+
+    async def _poll(self) -> None:
+        """Keep the other partitions informed of the trials here. The last poll releases the workers."""
+        isolation = self.core.isolation
+        while True:
+            with trio.move_on_after(POLL_SECONDS if self._polled else math.inf):
+                await self._to_poll.wait()
+            self._polled = isolation.poll()
+            isolation.note_answers(self._polled, await self._services.polls.poll(self.name, self._polled))
+            self.step()
 
     # -- storing -----------------------------------------------------------------------------------------
 
@@ -380,11 +420,11 @@ class RunningQueue:
             self._wrote.set()
             self._wrote = trio.Event()
             if core.state.jobs.dying:
-                self._to_bury.set()
+                self.dead_jobs.wakeup.set()
             self.step()
 
     async def _ask_store(self, request: Request) -> None:
-        if (await self._store.ask(request)).outcome != Answer.OK:
+        if (await self._services.store.ask(request)).outcome != Answer.OK:
             raise deposed(self.partition)
 
     async def stored(self) -> None:
@@ -400,108 +440,6 @@ class RunningQueue:
     async def delete(self) -> None:
         """End the queue, and remove its state."""
         self.end(rpc_error(StatusCode.NOT_FOUND, f"{self} was deleted"))
-        answer = await self._store.ask(Request(kind=Request.DELETE, fence=self._fence))
+        answer = await self._services.store.ask(Request(kind=Request.DELETE, fence=self._fence))
         if answer.outcome == Answer.FENCED:
             raise deposed(self.partition)
-
-    # -- dead letters ------------------------------------------------------------------------------------
-
-    async def _bury(self) -> None:
-        while True:
-            try:
-                async with self._letters_turn:
-                    await self._bury_all()
-            except (RpcFailedError, MetadataError, _LettersError) as error:  # noqa: PERF203 (it waits)
-                self._note_letters_problem(error)
-                await trio.sleep(AGAIN_SECONDS)
-            else:
-                await self._to_bury.wait()
-
-    async def _bury_all(self) -> None:
-        """Store the letters of the jobs that are dying now."""
-        core, dying = self.core, self.core.dying()
-        while dying:
-            stream = await self._dead_letters.create_stream(self.partition.stream)
-            letters, removed = await self._letters_of(dying[:LETTERS_AT_ONCE])
-            core.use_dead_stream(stream.stream_id.bytes)
-            until = 0
-            if letters:
-                since = core.since(letters)
-                request = pb.LettersRequest(queue=self._id, since=since, letters=letters.values())
-                until = (await self._dead_letters.ask(stream, request)).next
-            core.buried(list(letters), removed, until)
-            del dying[: len(letters) + len(removed)]
-            self._letters_problem = ""
-            self.step()
-
-    async def _letters_of(self, offsets: list[int]) -> tuple[dict[int, bytes], list[int]]:
-        """Return the letters of the first few dying jobs, and those among them without a message."""
-        letters: dict[int, bytes] = {}
-        removed: list[int] = []
-        at = size = 0
-        while at < len(offsets) and size < MAX_BYTES:
-            near = offsets[at : bisect_left(offsets, offsets[at] + 4 * NEAR)]
-            frames, following = await self._frames(near[0], near[-1] + 1, near)
-            found = {message.offset: message for message in messages_in(frames)}
-            for offset in near[: bisect_left(near, following)]:
-                at += 1
-                if offset not in found:
-                    removed.append(offset)
-                    continue
-                job = self.core.state.jobs.tracked[offset]
-                letters[offset] = letter_of(found[offset], self._id, self._group, job.reason, job.failures)
-                size += len(letters[offset])
-        return letters, removed
-
-    def _note_letters_problem(self, error: Exception) -> None:
-        status = status_of(error)
-        if status is not None and status.status_message != self._letters_problem and self.runs:
-            self._letters_problem = status.status_message
-            stream = self.partition.stream.name + SUFFIX
-            logger.warning("%s: jobs wait for stream %s: %s", self, shown(stream), status.status_message)
-
-    async def _settle_letters(self) -> None:
-        """Store the letters that an earlier leader may have stored, so that the state knows all."""
-        await self.stored()
-        try:
-            await self._bury_all()
-        except _LettersError as error:
-            raise rpc_error(StatusCode.UNAVAILABLE, self._letters_problem) from error
-
-    async def retry_dead(self) -> tuple[int, int, int]:
-        """Open the dead jobs again. Returns the numbers of `RetryDeadJobsResponse`."""
-        core, letters, retried = self.core, self.core.state.letters, 0
-        async with self._letters_turn:
-            await self._settle_letters()
-            stream = await self._dead_letters.find_stream(self.partition.stream)
-            missing = core.use_dead_stream(b"" if stream is None else stream.stream_id.bytes)
-            while stream is not None and letters.first < letters.until:
-                if (room := core.max_open - len(core.state.jobs)) <= 0:
-                    break
-                request = pb.LettersRequest(
-                    queue=self._id, since=letters.first, until=letters.until, most=min(room, LETTERS_AT_ONCE)
-                )
-                found = await self._dead_letters.ask(stream, request)
-                retried += core.revive(dict(zip(found.jobs, found.offsets, strict=True)), found.next)
-                self.step()
-            if letters.first >= letters.until:
-                missing += core.forget_dead()
-            remaining = core.state.counts.dead
-            await self.stored()
-        return retried, remaining, missing
-
-    async def purge_dead(self) -> int:
-        """Let the dead jobs stay dead. Returns their number."""
-        async with self._letters_turn:
-            await self._settle_letters()
-            count = self.core.forget_dead()
-            await self.stored()
-        return count
-
-
-class _LettersError(Exception):
-    """The letters that replace the messages of some jobs cannot be read now."""
-
-    def __init__(self, offsets: Sequence[int]) -> None:
-        super().__init__(offsets)
-        self.offsets = offsets

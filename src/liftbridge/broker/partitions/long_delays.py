@@ -1,0 +1,77 @@
+"""Finds delayed jobs that retention or expiry would remove before they are due.
+
+The server that receives a publish refuses such a job, so the client gets the error even if it asks for no
+ack. Messages of NATS publishers are stored in any case, and retention can be shortened later. Both are
+reported as problems of the server. Restores and mirrors append without these checks.
+
+Tests: tests/server/test_server_queue_health.py.
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterable, Iterator
+
+from liftbridge._wire import delay_refusal
+from liftbridge.broker.config import Config
+from liftbridge.broker.config.partition_settings import partition_settings
+from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.parts import ServerProblem
+from liftbridge.metadata.errors import invalid
+from liftbridge.proto import api_pb2
+from liftbridge.quantities import SECOND
+
+DELAY_BEYOND_RETENTION = "delay_beyond_retention"
+
+
+class Retentions(dict[bytes, int]):
+    """How long streams keep messages, in ns by name; 0 is for ever. Publish calls look this up in C."""
+
+    def __init__(self, config: Config, controller: Controller) -> None:
+        self._config, self._state = config, controller.state
+        controller.subscribe(lambda *_: self.clear(), self.clear)
+
+    def __missing__(self, name: bytes) -> int:
+        if (stream := self._state.streams.get(name.decode())) is None:
+            return 0
+        self[name] = partition_settings(self._config, stream).log.retention_max_age_ns
+        return self[name]
+
+    def check(self, message: api_pb2.Message, streams: Iterable[str]) -> None:
+        """Raise INVALID_ARGUMENT if a message would be gone from all of some streams before it is due."""
+        headers = api_pb2.Message(headers=message.headers).SerializeToString()
+        refusals = [delay_refusal(headers, name, self[name]) for name in map(str.encode, streams)]
+        if refusals and all(refusals):
+            raise invalid(refusals[0])
+
+
+def delay_beyond_retention(partition: Partition, delay: int) -> ServerProblem | None:
+    """Return the problem of a partition that has a job with this delay, if its retention is shorter."""
+    retention, name = partition.settings.log.retention_max_age_ns, partition.stream.name
+    if not 0 < retention < delay:
+        return None
+    return ServerProblem(
+        DELAY_BEYOND_RETENTION,
+        f"stream {name!r} has jobs whose delay is longer than its retention of {retention / SECOND:.10g} s, "
+        "so they are removed before they are due",
+        f"raise it with `liftbridge stream edit {shlex.quote(name)} --retention-max-age`",
+    )
+
+
+def problems_of_delays(partitions: Iterable[Partition]) -> Iterator[ServerProblem]:
+    """Yield the problems of the delayed messages that this server has stored recently."""
+    now = time.time_ns()
+    for partition in partitions:
+        delays = partition.counts.delays
+        is_pending = now < delays.until and delays.offset >= partition.model.purged
+        if is_pending and (problem := delay_beyond_retention(partition, delays.longest)):
+            yield problem
+        if now < delays.expiring_until:
+            yield ServerProblem(
+                DELAY_BEYOND_RETENTION,
+                f"stream {partition.stream.name!r} has got jobs whose delay is longer than their Nats-TTL, "
+                "so they expire before they are due",
+                "let their NATS publisher set a longer Nats-TTL, or none",
+            )

@@ -1,0 +1,73 @@
+"""The problems of queues and delayed jobs, for the health report and the metrics of the server.
+
+Tests: tests/server/test_server_queue_health.py.
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterable, Iterator, Mapping
+
+from liftbridge.broker.partitions.long_delays import (
+    DELAY_BEYOND_RETENTION,
+    delay_beyond_retention,
+    problems_of_delays,
+)
+from liftbridge.broker.partitions.streams import Streams
+from liftbridge.broker.parts import ServerProblem
+from liftbridge.broker.queues.description import longest_delay
+from liftbridge.broker.queues.running import RunningQueue
+from liftbridge.exposition import Families
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+
+BLOCKED, LOST = "queue_blocked", "jobs_lost"
+# Of each cause. The metrics count all.
+MAX_REPORTED = 20
+
+_METRICS = {
+    BLOCKED: ("queues_blocked", "Queues that are blocked in a partition."),
+    LOST: ("queues_with_lost_jobs", "Queues from which retention has removed jobs recently, in a partition."),
+    DELAY_BEYOND_RETENTION: (
+        "delays_beyond_retention",
+        "Streams with jobs that are removed before they are due.",
+    ),
+}
+
+
+def by_cause(streams: Streams, queues: Iterable[RunningQueue]) -> dict[str, list[ServerProblem]]:
+    """Return the problems of the partitions and queues of a server, without repetitions."""
+    found = [problem for queue in queues for problem in _problems_of(queue)]
+    if streams.counts.has_delays:
+        found += problems_of_delays(streams)
+    return {cause: [each for each in dict.fromkeys(found) if each.cause == cause] for cause in _METRICS}
+
+
+def add_problem_metrics(found: Families, problems: Mapping[str, list[ServerProblem]]) -> None:
+    """Add a gauge for each cause in the result of `by_cause`."""
+    for cause, (name, text) in _METRICS.items():
+        found.gauge(name, text, len(problems[cause]))
+
+
+def _problems_of(queue: RunningQueue) -> Iterator[ServerProblem]:
+    state, stream = queue.core.state, queue.name.stream
+    names = f"{shlex.quote(stream)} --group {shlex.quote(queue.name.group)}"
+    if state.jobs.dying and queue.dead_jobs.problem:
+        yield ServerProblem(
+            BLOCKED,
+            f"{queue} is blocked: {len(state.jobs.dying)} jobs cannot become dead letters: "
+            f"{queue.dead_jobs.problem}",
+            f"see `liftbridge stream info {shlex.quote(stream + DEAD_LETTER_SUFFIX)}`",
+        )
+    elif queue.limit:
+        yield ServerProblem(BLOCKED, queue.limit, f"see `liftbridge queue describe {names}`")
+    if state.counts.lost:
+        yield ServerProblem(
+            LOST,
+            f"{queue} has lost {state.counts.lost} job{'s' * (state.counts.lost > 1)}: retention removed the "
+            "messages before they were done",
+            "add workers, raise the retention, or delete the queue if it is not used; "
+            f"`liftbridge queue purge {names} --lost` ends this report",
+        )
+    if problem := delay_beyond_retention(queue.partition, longest_delay(state, time.time_ns())):
+        yield problem

@@ -1,0 +1,69 @@
+"""Carries the polls with which the leader of one partition isolates a worker in all others.
+
+`queues/isolation.py` has the rules. A poll goes to each server once, for all partitions that it leads.
+
+Tests: tests/client/test_client_queue_isolation.py.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from liftbridge.broker.queues.leaders import Leaders
+from liftbridge.metadata.errors import MetadataError
+from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.queues.stored import FORMAT_LEVEL
+from liftbridge.rpc import RpcFailedError
+
+ISOLATE = "queues.isolate"
+POLL_TIMEOUT = 1.0
+
+Reserve = Callable[[tuple[str, int, str], pb.IsolationPoll], Awaitable[list[str]]]
+"""Passes a poll to the queue with a stream, a partition and a group. Returns its busy workers."""
+
+
+class IsolationPolls:
+    """See the module."""
+
+    def __init__(self, leaders: Leaders, reserve: Reserve) -> None:
+        self._leaders = leaders
+        self._reserve = reserve
+        leaders.serve(ISOLATE, pb.IsolationPoll, self._answer)
+
+    async def poll(self, name: pb.Name, workers: dict[str, bool]) -> set[str]:
+        """Reserve workers in the other partitions of a queue. Returns those that may have jobs there."""
+        state, busy = self._leaders.state, set[str]()
+        stream = state.streams.get(name.stream)
+        by_leader: defaultdict[str, list[int]] = defaultdict(list)
+        for model in () if stream is None else stream.partitions:
+            # Without a leader that can answer, the guilty job would never be found to have run alone.
+            leader = state.brokers.get(model.leader)
+            if model.id != name.partition and leader and leader.feature_level >= FORMAT_LEVEL:
+                by_leader[model.leader].append(model.id)
+
+        async def ask(partitions: list[int]) -> None:
+            request = pb.IsolationPoll(name=name, workers=workers, partitions=partitions)
+            where = name.stream, partitions[0]
+            try:
+                answer = await self._leaders.ask(where, ISOLATE, request, pb.IsolationAnswer, POLL_TIMEOUT)
+            except (RpcFailedError, MetadataError):
+                busy.update(workers)
+            else:
+                busy.update(answer.busy)
+
+        async with trio.open_nursery() as nursery:
+            for partitions in by_leader.values():
+                nursery.start_soon(ask, partitions)
+        return busy
+
+    async def _answer(self, request: pb.IsolationPoll) -> pb.IsolationAnswer:
+        name, busy = request.name, set()
+        for number in request.partitions:
+            partition = self._leaders.streams.partition(name.stream, number)
+            problem = None if partition is None else partition.problem
+            if problem is None or problem.reads:  # otherwise it has no jobs to give
+                busy.update(await self._reserve((name.stream, number, name.group), request))
+        return pb.IsolationAnswer(busy=busy)

@@ -1,0 +1,253 @@
+# The delay of a job: the headers Liftbridge-Deliver-At and Liftbridge-Delay (proto/queue.proto). Included by _wire.pyx.
+#
+# Publishes are checked against the retention with the same code that later tells a queue when the job is due.
+
+cdef enum:
+    DELAY_BAD = -1
+    MAX_DELAY_BYTES = 40
+    DELIVER_AT_HEADER = 1
+    DELAY_HEADER = 2
+    EXPIRY_HEADER = 3
+
+cdef int64_t ONE_SECOND = 1000000000
+# The year 2255. A number of milliseconds is above it, and is refused instead of waiting for ever.
+cdef int64_t LATEST_SECONDS = 9000000000
+cdef int64_t LATEST_DUE = LATEST_SECONDS * ONE_SECOND
+
+cdef struct Delay:
+    int64_t delay  # ns from the timestamp of the message; 0 if it is due, or if a header is invalid
+    int64_t ttl    # as `parse_ttl` returns it
+
+
+cdef int timing_header(const Field* entry, Field* value) noexcept nogil:
+    """Return which of the three headers an entry of a headers map is, or 0."""
+    cdef const uint8_t* p = entry.data
+    cdef const uint8_t* end = p + entry.length
+    cdef Field field
+    cdef int kind = 0
+    value.data, value.length = p, 0
+    while p < end:
+        p = get_field(p, end, &field)
+        if p == NULL:
+            return 0
+        if field.wire == 2 and field.number == 1:
+            if is_header(field.data, field.length, b"liftbridge-deliver-at", 21):
+                kind = DELIVER_AT_HEADER
+            elif is_header(field.data, field.length, b"liftbridge-delay", 16):
+                kind = DELAY_HEADER
+            elif is_ttl_header(field.data, field.length):
+                kind = EXPIRY_HEADER
+            else:
+                return 0
+        elif field.wire == 2 and field.number == 2:
+            value[0] = field
+    return kind
+
+
+cdef inline bint is_blank(uint8_t byte) noexcept nogil:
+    return byte == 32 or 9 <= byte <= 13
+
+
+cdef inline const uint8_t* strip_blanks(const uint8_t** p, const uint8_t* end) noexcept nogil:
+    """Move `p` past white space, and return the end without it."""
+    while p[0] < end and is_blank(p[0][0]):
+        p[0] += 1
+    while p[0] < end and is_blank(end[-1]):
+        end -= 1
+    return end
+
+
+cdef int64_t read_digits(const uint8_t** p, const uint8_t* end, int least, int most) noexcept nogil:
+    """Return the number at `p`, and move `p` after it. -1 if it has too few digits."""
+    cdef int64_t number = 0
+    cdef int count = 0
+    while count < most and p[0] < end and 48 <= p[0][0] <= 57:
+        number = number * 10 + (p[0][0] - 48)
+        p[0] += 1
+        count += 1
+    return number if count >= least else -1
+
+
+cdef int64_t read_fraction(const uint8_t** p, const uint8_t* end) noexcept nogil:
+    """Return the ns of the digits after a decimal point, and move `p` after them."""
+    cdef int64_t total = 0, scale = ONE_SECOND
+    while p[0] < end and 48 <= p[0][0] <= 57:
+        scale //= 10
+        total += scale * (p[0][0] - 48)
+        p[0] += 1
+    return total
+
+
+cdef int64_t parse_seconds(const uint8_t* p, const uint8_t* end) noexcept nogil:
+    """Return the ns of a decimal number of seconds, or DELAY_BAD. Beyond LATEST_DUE, the result is not exact."""
+    cdef int64_t seconds = read_digits(&p, end, 1, 10), fraction = 0
+    if p < end and p[0] == c".":
+        p += 1
+        fraction = read_fraction(&p, end)
+    if seconds < 0 or p != end:
+        return DELAY_BAD
+    return min(seconds, LATEST_SECONDS + 1) * ONE_SECOND + fraction
+
+
+cdef int64_t read_two_digits(const uint8_t** p, const uint8_t* end, const char* separators) noexcept nogil:
+    """Return the two digits after one of some separators, or -1."""
+    if p[0] == end or memchr(separators, p[0][0], strlen(separators)) == NULL:
+        return -1
+    p[0] += 1
+    return read_digits(p, end, 2, 2)
+
+
+cdef int64_t days_before(int64_t year, int64_t month) noexcept nogil:
+    """Return the days from 1970 to the first of a month, which may be the 13th."""
+    if month < 3:  # years begin with March here, so that the leap day is the last
+        year, month = year - 1, month + 12
+    return year * 365 + year // 4 - year // 100 + year // 400 + (153 * (month - 3) + 2) // 5 - 719468
+
+
+cdef int64_t parse_rfc_3339(const uint8_t* p, const uint8_t* end) noexcept nogil:
+    """Return a time as `parse_seconds` does. One before 1970 is 0."""
+    cdef int64_t year = read_digits(&p, end, 4, 4)
+    cdef int64_t month = read_two_digits(&p, end, b"-")
+    cdef int64_t day = read_two_digits(&p, end, b"-")
+    cdef int64_t hour = read_two_digits(&p, end, b"Tt ")
+    cdef int64_t minute = read_two_digits(&p, end, b":")
+    cdef int64_t second = read_two_digits(&p, end, b":")
+    cdef int64_t fraction = 0, zone_hour, zone_minute, sign
+    if year < 1 or not 1 <= month <= 12 or not 1 <= day <= days_before(year, month + 1) - days_before(year, month):
+        return DELAY_BAD
+    if not (0 <= hour < 24 and 0 <= minute < 60 and 0 <= second < 60):
+        return DELAY_BAD
+    if end - p > 1 and p[0] == c"." and 48 <= p[1] <= 57:
+        p += 1
+        fraction = read_fraction(&p, end)
+    if end - p != 1 or p[0] | 32 != c"z":
+        sign = -1 if p < end and p[0] == c"-" else 1
+        zone_hour = read_two_digits(&p, end, b"+-")
+        zone_minute = read_two_digits(&p, end, b":")
+        if zone_hour < 0 or zone_minute < 0 or zone_hour * 60 + zone_minute >= 24 * 60 or p != end:
+            return DELAY_BAD
+        minute -= sign * (zone_hour * 60 + zone_minute)
+    second += (((days_before(year, month) + day - 1) * 24 + hour) * 60 + minute) * 60
+    return 0 if second < 0 else min(second, LATEST_SECONDS + 1) * ONE_SECOND + fraction
+
+
+cdef int64_t parse_deliver_at(const uint8_t* p, size_t length) noexcept nogil:
+    """Return the value of Liftbridge-Deliver-At in ns since 1970, or DELAY_BAD."""
+    cdef const uint8_t* end = strip_blanks(&p, p + length)
+    cdef int64_t at
+    if end - p > MAX_DELAY_BYTES:
+        return DELAY_BAD
+    at = parse_seconds(p, end)
+    if at == DELAY_BAD:
+        at = parse_rfc_3339(p, end)
+    return DELAY_BAD if at > LATEST_DUE else at
+
+
+cdef bint is_no_delay(const uint8_t* p, const uint8_t* end) noexcept nogil:
+    """Return whether a duration is zero or negative, as one that a publisher has computed may be."""
+    cdef uint8_t highest = c"9" if p < end and p[0] == c"-" else c"0"
+    if p < end and (p[0] == c"-" or p[0] == c"+"):
+        p += 1
+    if p == end or not c"0" <= p[0] <= highest:
+        return False
+    while p < end and (c"0" <= p[0] <= highest or memchr(b".nusmh", p[0], 6) != NULL):
+        p += 1
+    return p == end
+
+
+cdef int64_t parse_delay(const uint8_t* p, size_t length) noexcept nogil:
+    """Return the value of Liftbridge-Delay in ns, or DELAY_BAD."""
+    cdef const uint8_t* end = strip_blanks(&p, p + length)
+    cdef int64_t delay
+    if end - p > MAX_DELAY_BYTES:
+        return DELAY_BAD
+    delay = parse_seconds(p, end)
+    if delay != DELAY_BAD:
+        return delay
+    delay = parse_ttl(p, end - p)
+    return delay if delay > 0 else 0 if is_no_delay(p, end) else DELAY_BAD
+
+
+def deliver_at_of(bytes value not None) -> int:
+    """Return the time in a header Liftbridge-Deliver-At, in ns since 1970. -1 if it is invalid."""
+    return parse_deliver_at(<const uint8_t*> PyBytes_AS_STRING(value), len(value))
+
+
+def delay_of(bytes value not None) -> int:
+    """Return the duration in a header Liftbridge-Delay, in ns. -1 if it is invalid."""
+    return parse_delay(<const uint8_t*> PyBytes_AS_STRING(value), len(value))
+
+
+cdef Delay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int64_t now) noexcept nogil:
+    """Return the delay of an encoded message whose headers are the field `number`. `now` is its timestamp, or 0 for
+    the current time."""
+    cdef Delay found
+    cdef Field field, value
+    cdef timespec current
+    cdef int64_t at = 0
+    cdef int kind
+    found.delay, found.ttl = 0, TTL_NONE
+    while p != NULL and p < end:
+        p = get_field(p, end, &field)
+        kind = timing_header(&field, &value) if p != NULL and field.number == number and field.wire == 2 else 0
+        if kind == DELIVER_AT_HEADER:
+            at = parse_deliver_at(value.data, value.length)
+        elif kind == DELAY_HEADER:
+            found.delay = parse_delay(value.data, value.length)
+        elif kind == EXPIRY_HEADER:
+            found.ttl = parse_ttl(value.data, value.length)
+    if at == DELAY_BAD or found.delay == DELAY_BAD:  # the job becomes a dead letter at once
+        found.delay = 0
+    elif at:
+        if not now:
+            clock_gettime(CLOCK_REALTIME, &current)
+            now = current.tv_sec * ONE_SECOND + current.tv_nsec
+        found.delay = max(found.delay, at - now)
+    return found
+
+
+cdef bytes refusal_of_delay(Delay found, bytes stream, int64_t retention):
+    """Return why a delayed message would be removed before it is due, or None."""
+    cdef str name
+    if 0 < found.ttl <= found.delay:
+        return (
+            f"the delay of {found.delay / 1e9:.10g} s is not shorter than the message's time to live of "
+            f"{found.ttl / 1e9:.10g} s, so the job would never run; raise its ttl (the header Nats-TTL) or leave it out"
+        ).encode()
+    if not 0 < retention < found.delay:
+        return None
+    name = stream.decode(errors="replace")
+    return (
+        f"the delay of {found.delay / 1e9:.10g} s is longer than the retention of stream {name!r}, "
+        f"{retention / 1e9:.10g} s, so the job would never run; raise it with `liftbridge stream edit "
+        "--retention-max-age` (its default is streams.retention.max.age)"
+    ).encode()
+
+
+def delay_refusal(bytes message not None, bytes stream not None, int64_t retention) -> str:
+    """Return why a serialized Message may not be published to a stream with this retention in ns, or ""."""
+    cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(message)
+    return (refusal_of_delay(find_delay(p, p + len(message), 9, 0), stream, retention) or b"").decode()
+
+
+@cython.final
+cdef class StoredDelays:
+    """The longest delay that a partition has stored recently, for the health report. Times are in ns.
+
+    Attributes:
+        longest, offset: of that message.
+        until: when it is due, or a day after it was stored if that is earlier.
+        expiring_until: the same for the last message that expires before it is due.
+    """
+
+    cdef readonly int64_t longest
+    cdef readonly int64_t offset
+    cdef readonly int64_t until
+    cdef readonly int64_t expiring_until
+
+    cdef void note(self, Delay found, int64_t offset, int64_t now) noexcept nogil:
+        cdef int64_t until = now + min(found.delay, 86400 * ONE_SECOND)
+        if 0 < found.ttl <= found.delay:
+            self.expiring_until = max(self.expiring_until, until)
+        elif found.delay >= self.longest or now >= self.until:
+            self.longest, self.offset, self.until = found.delay, offset, until
