@@ -136,6 +136,7 @@ def test_erased_job_leaves_no_reason_and_does_not_come_back_from_its_letter(serv
         assert ask(api, "RetryJob", stream, offset=0).before == pb.DEAD
         erase(api, stream, 0, 1, 2)
         purge_stream(api, stream)
+        assert dead(api, stream) == [3]
         assert ask(api, "RetryJob", stream, offset=1).before == pb.FINISHED
         answer = ask(api, "RetryDeadJobs", stream)
         assert (answer.retried, answer.missing) == (1, 1)
