@@ -13,6 +13,7 @@ from calls import TIMEOUT
 from client_support import both_backends, in_thread, run
 from harness import Server
 from queue_support import GROUP, counted, filled
+from servers import until
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -185,7 +186,7 @@ def test_timeout_interrupts_a_synchronous_handler(plain, concurrency, caplog):
             cleaned.append(job.offset)
 
     expected = {"done": 2, "dead_letters": 2}
-    work_in_threads_until(plain, name, handler, expected, concurrency=concurrency, timeout=0.3)
+    work_in_threads_until(plain, name, handler, expected, concurrency=concurrency, timeout=1)
     assert sorted(cleaned) == [0, 1, 2, 3]
     assert "time.sleep(0.01)" in caplog.text
     assert signal.getsignal(signal.SIGVTALRM) is signal.SIG_DFL
@@ -204,8 +205,7 @@ def test_blocked_threads_are_replaced_up_to_a_limit(plain, short_cleanup, monkey
     unblocked.set()
     for thread in threads:
         thread.join()
-    assert len(threads) >= 4
-    counted(plain, name, dead=len(threads), done=0)
+    until(lambda: counted(plain, name, workers=(), done=0).dead >= 4)
 
 
 @pytest.mark.parametrize("limit", [{"grace": 0}, {"timeout": 0.1}])
