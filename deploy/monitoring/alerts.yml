@@ -130,6 +130,29 @@ groups:
           summary: "Group {{ $labels.group }} falls behind on stream {{ $labels.stream }}: {{ $value }} messages"
           description: Its consumers handle fewer messages than are published. `liftbridge group describe` shows them.
 
+      - alert: LiftbridgeQueueBlocked
+        expr: liftbridge_queues_blocked > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} queues of {{ $labels.instance }} take no further jobs"
+          description: "`liftbridge cluster status` names the queues, the reason and the remedy."
+
+      - alert: LiftbridgeJobsLost
+        expr: liftbridge_queues_with_lost_jobs > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Retention has removed unfinished jobs from {{ $value }} queues of {{ $labels.instance }}"
+          description: Raise the retention or add workers. The alert ends after a day, or with `liftbridge queue purge --lost`.
+
+      - alert: LiftbridgeDelayBeyondRetention
+        expr: liftbridge_delays_beyond_retention > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Retention is going to remove delayed jobs on {{ $labels.instance }} before they are due"
+          description: Raise the retention of the streams that `liftbridge cluster status` names.
+
       - alert: LiftbridgeLoopLate
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le) (rate(liftbridge_loop_delay_seconds_bucket[5m]))) > 0.05

@@ -92,3 +92,36 @@ tests:
             exp_annotations:
               summary: "Group g falls behind on stream s: 5000 messages"
               description: Its consumers handle fewer messages than are published. `liftbridge group describe` shows them.
+
+  - name: a blocked queue, a delay beyond retention, and the loss of that job
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_queues_blocked{job="liftbridge", instance="a:9300"}', values: "0 1 0x3 2x10"}
+      - {series: 'liftbridge_delays_beyond_retention{job="liftbridge", instance="a:9300"}', values: "0x5 1x4 0x5"}
+      - {series: 'liftbridge_queues_with_lost_jobs{job="liftbridge", instance="a:9300"}', values: "0x10 1x2 0x2"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: LiftbridgeQueueBlocked} # only for a moment
+      - {eval_time: 4m, alertname: LiftbridgeDelayBeyondRetention}
+      - eval_time: 8m
+        alertname: LiftbridgeQueueBlocked
+        exp_alerts:
+          - exp_labels: {severity: critical, job: liftbridge, instance: "a:9300"}
+            exp_annotations:
+              summary: 2 queues of a:9300 take no further jobs
+              description: "`liftbridge cluster status` names the queues, the reason and the remedy."
+      - eval_time: 8m
+        alertname: LiftbridgeDelayBeyondRetention
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300"}
+            exp_annotations:
+              summary: Retention is going to remove delayed jobs on a:9300 before they are due
+              description: Raise the retention of the streams that `liftbridge cluster status` names.
+      - {eval_time: 8m, alertname: LiftbridgeJobsLost}
+      - eval_time: 11m
+        alertname: LiftbridgeJobsLost
+        exp_alerts:
+          - exp_labels: {severity: critical, job: liftbridge, instance: "a:9300"}
+            exp_annotations:
+              summary: Retention has removed unfinished jobs from 1 queues of a:9300
+              description: Raise the retention or add workers. The alert ends after a day, or with `liftbridge queue purge --lost`.
+      - {eval_time: 15m, alertname: LiftbridgeJobsLost}
