@@ -10,7 +10,7 @@ import pytest
 from browser import NARROW, WIDE, chromium, missing, page_of
 from calls import create, nullable, publish, read_all, until
 from console_support import started
-from queue_support import with_jobs_in_each_state
+from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 from liftbridge import tokens
 from liftbridge.client import sync
@@ -85,6 +85,34 @@ def test_dead_jobs_of_a_queue_are_retried(browser, url, shared):
         page.get_by_role("button", name="Retry", exact=True).click()
         page.get_by_text("1 dead job sent back").wait_for()
         page.get_by_role("button", name="Retry dead jobs").wait_for(state="detached")
+
+
+@pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+def test_dead_job_is_shown_with_its_reason_and_retried_or_dropped(browser, url, shared, size):
+    with sync.connect(shared.address) as client:
+        name = filled(client, 3)
+        with client.queue(name, group=GROUP) as jobs:
+            for reason in (HOSTILE, "x" * 1000, "third"):
+                next(jobs).reject(reason)
+        counted(client, name, dead_letters=3)
+        with page_of(browser, f"{url}#/overview", size) as page:
+            page.get_by_role("link", name=f"{name} · {GROUP}").click()
+            page.get_by_role("cell", name=HOSTILE).wait_for()
+            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+            for verb, offset in (("Retry", 0), ("Drop", 1)):
+                page.get_by_role("button", name=f"{verb} job 0/{offset}").click()
+                page.get_by_text(f"--partition 0 --offset {offset}").wait_for()
+                page.get_by_role("dialog").get_by_role("button", name=verb, exact=True).click()
+                page.get_by_role("button", name=f"{verb} job 0/{offset}").wait_for(state="detached")
+            for verb in ("Pause", "Resume"):
+                page.get_by_role("button", name=f"{verb} queue").click()
+                page.get_by_role("dialog").get_by_role("button", name=verb, exact=True).click()
+            page.get_by_role("link", name="0/2").click()
+            page.get_by_role("button", name="Publish again").click()
+            page.get_by_text("This is a dead letter, so nothing is published").wait_for()
+            page.get_by_role("button", name="Publish", exact=True).click()
+            page.get_by_text("was sent back to the queue").wait_for()
+        counted(client, name, waiting=2, dead=0, dead_letters=3, paused=False)
 
 
 def test_a_message_is_published_and_shown(browser, url):

@@ -4,6 +4,9 @@ Key, value and headers stay, byte for byte. Headers that were about the first pu
 `Nats-Msg-Id`, the leader would take the message for a duplicate, and its conditions hold no more. The client
 gives the message a producer number of its own. A time to live begins again.
 
+A copy of a dead letter would only be a second dead letter. So unless another stream is named, its job is
+retried instead, for the one group in which it has died.
+
 Invariant: the message keeps its subject only if the target records that subject. A copy of a stream has the
 subjects of the original, and a message must not get there by mistake.
 
@@ -13,6 +16,7 @@ Tests: tests/console/test_console_publish_again.py.
 from __future__ import annotations
 
 import argparse
+import shlex
 from typing import TYPE_CHECKING, NamedTuple
 
 from liftbridge.cli.deferred import lc
@@ -28,7 +32,17 @@ if TYPE_CHECKING:
 _TTL = "nats-ttl"  # servers take it in any case
 _ID = "Nats-Msg-Id"
 # Conditions, and what a queue has noted in a dead letter, which must not count as a second one.
-_OF_THE_FIRST = ("Nats-Expected-", "Liftbridge-Dead-")
+_DEAD = "Liftbridge-Dead-"
+_OF_THE_FIRST = ("Nats-Expected-", _DEAD)
+
+
+class DeadJobRef(NamedTuple):
+    """The job of a dead letter."""
+
+    stream: str
+    group: str
+    partition: int
+    offset: int
 
 
 class Again(NamedTuple):
@@ -44,6 +58,8 @@ class Again(NamedTuple):
     """Names of headers."""
     ttl: bytes | None
     """The time to live that the stored message has."""
+    job: DeadJobRef | None
+    """If there is one, it is retried, and nothing is published."""
 
 
 def add_publish_again(parser: argparse.ArgumentParser) -> None:
@@ -67,6 +83,9 @@ async def _command(options: argparse.Namespace, client: lc.Client, output: Outpu
     again = await prepare(
         client, options.name, partition or 0, options.offset, options.to, no_ttl=options.no_ttl
     )
+    if (job := again.job) is not None:
+        output.result(plain(await retry(client, job)), {**job._asdict(), "left_out": []})
+        return
     ack = await publish(client, again)
     without = f", without {listed(again.left_out)}" if again.left_out else ""
     output.result(
@@ -99,7 +118,40 @@ async def prepare(
         message.subject if _keeps_subject(message, target, partition) else "",
         left_out,
         next((value for name, value in own.items() if name.lower() == _TTL), None),
+        _job_of(message, stream) if target.name == stream else None,
     )
+
+
+def _job_of(message: Message, stream: str) -> DeadJobRef | None:
+    """The job's stream follows from the name of the letter's. The header has its old name after a restore."""
+    try:
+        group, partition, offset = (
+            message.headers[_DEAD + name] for name in ("Group", "Partition", "Offset")
+        )
+        job = DeadJobRef(stream.removesuffix(".dead"), group.decode(), int(partition), int(offset))
+    except (KeyError, ValueError):
+        return None
+    is_valid = 0 <= job.partition < 2**31 and 0 <= job.offset <= MAX_OFFSET
+    return job if is_valid and job.stream != stream else None
+
+
+async def retry(client: lc.Client, job: DeadJobRef) -> str:
+    """Retry the job of a dead letter, and say so. Raises CommandError if its queue does not have it."""
+    name = f"job {job.offset} of partition {job.partition} of stream {job.stream}"
+    as_new_job = f"`--to {shlex.quote(job.stream)}` publishes the letter as a new job, for all groups"
+    try:
+        before = await client.cluster.retry_job(job.stream, job.group, job.offset, partition=job.partition)
+    except lc.UnsupportedError as error:
+        text = f"this is a dead letter, and the server cannot retry a single job ({error.message})"
+        raise CommandError(f"{text}. `queue retry` retries all dead jobs, and {as_new_job}") from error
+    except lc.NotFoundError as error:
+        text = f"this is the dead letter of {name}, whose queue is gone: {error.message}"
+        raise CommandError(f"{text}. {as_new_job}", Exit.NOT_FOUND) from error
+    if before is lc.JobState.FINISHED:
+        text = f"this is the dead letter of {name}, which has since been done, dropped or erased"
+        raise CommandError(f"{text}. {as_new_job}", Exit.NOT_FOUND)
+    verb = "was sent back to" if before is lc.JobState.DEAD else "is already back in"
+    return f"{name} {verb} the queue of group {job.group}"
 
 
 async def publish(client: lc.Client, again: Again) -> Ack:

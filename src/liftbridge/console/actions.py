@@ -19,6 +19,7 @@ from liftbridge.cli import publish_again
 from liftbridge.cli.exits import CommandError
 from liftbridge.cli.group_members import delete_group
 from liftbridge.cli.values import subject_list
+from liftbridge.console import queue_actions as queues
 from liftbridge.console.answers import RefusedError
 from liftbridge.console.arguments import OFFERED, Arguments, setting, setting_flag
 from liftbridge.console.command_line import Command, Flags, flag, switch
@@ -259,11 +260,20 @@ async def _again_plan(client: lc.Client, given: Arguments) -> Document:
         "subject": again.subject,
         "left_out": again.left_out,
         "ttl": None if again.ttl is None else again.ttl.decode(errors="replace"),
+        "job": None if again.job is None else again.job._asdict(),
     }
 
 
 async def _again(client: lc.Client, given: Arguments) -> Document:
-    ack = await publish_again.publish(client, await _prepared(client, given))
+    again = await _prepared(client, given)
+    if (job := again.job) is not None:
+        try:
+            outcome = await publish_again.retry(client, job)
+        except CommandError as error:
+            raise RefusedError(409, str(error)) from error
+        place = {"stream": job.stream, "partition": job.partition, "offset": job.offset}
+        return {"done": outcome[0].upper() + outcome[1:], **place}
+    ack = await publish_again.publish(client, again)
     done = f"Stored in {publish_again.place_of(ack)}"
     return {"done": done, "stream": ack.stream, "partition": ack.partition, "offset": ack.offset}
 
@@ -298,33 +308,6 @@ async def _delete_group(client: lc.Client, given: Arguments) -> Document:
     if not await delete_group(client, name):
         raise RefusedError(404, f"there is no group {name!r}", "It may have been deleted meanwhile.")
     return {"done": f"Group {name} is deleted"}
-
-
-# -- queues --------------------------------------------------------------------------------------------
-
-
-def _queue_command(action: str, given: Arguments, *more: tuple[str, str | None]) -> Command:
-    return Command(action, (given.text("stream"),), (*flag("--group", given.text("group")), *more))
-
-
-async def _retry_queue(client: lc.Client, given: Arguments) -> Document:
-    jobs = await client.cluster.retry_dead_jobs(given.text("stream"), given.text("group"))
-    done = f"{counted(jobs.retried, 'dead job')} sent back"
-    if jobs.remaining:
-        done += f"; the queue has no room for {jobs.remaining:,} more now"
-    if jobs.missing:
-        done += f"; the letters of {jobs.missing:,} are gone"
-    return {"done": done}
-
-
-def _purge_queue_command(given: Arguments) -> Command:
-    return _queue_command("queue purge", given, *switch("--dead", given.switch("dead")), *switch("--yes"))
-
-
-async def _purge_queue(client: lc.Client, given: Arguments) -> Document:
-    stream, group = given.text("stream"), given.text("group")
-    purged = await client.cluster.purge_queue(stream, group, "dead" if given.switch("dead") else "open")
-    return {"done": f"{counted(purged, 'job')} dropped"}
 
 
 # -- servers -------------------------------------------------------------------------------------------
@@ -412,8 +395,12 @@ ACTIONS: dict[str, Action] = {
     "publish-again": Action(_again_command, _again, _again_plan, shows=False),
     "reset-group": Action(_reset_command, _reset, _changed_positions),
     "delete-group": Action(lambda given: Command("group delete", (given.text("group"),)), _delete_group),
-    "retry-queue": Action(lambda given: _queue_command("queue retry", given), _retry_queue, shows=False),
-    "purge-queue": Action(_purge_queue_command, _purge_queue, shows=False),
+    "retry-queue": Action(queues.command("queue retry"), queues.retry_dead_jobs, shows=False),
+    "purge-queue": Action(queues.command("queue purge", queues.purge_flags), queues.purge),
+    "retry-job": Action(queues.command("queue retry", queues.job_flags), queues.retry_job, shows=False),
+    "drop-job": Action(queues.command("queue drop", queues.job_flags), queues.drop_job, shows=False),
+    "pause-queue": Action(queues.command("queue pause"), queues.pause, shows=False),
+    "resume-queue": Action(queues.command("queue resume"), queues.resume, shows=False),
     "drain": Action(_server_command("cluster drain"), _drain),
     "remove": Action(_server_command("cluster remove"), _remove),
     "rebalance": Action(

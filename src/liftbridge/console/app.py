@@ -42,7 +42,7 @@ from liftbridge.console.groups import Groups
 from liftbridge.console.guard import Guard, secrets_of
 from liftbridge.console.messages import MAX_PARTITIONS, Wanted, browse, one
 from liftbridge.console.overview import health_document, overview_document, servers_of
-from liftbridge.console.queues import Queues
+from liftbridge.console.queues import MOST_DEAD_JOBS, Queues, dead_jobs_document
 from liftbridge.console.readers import readers_document
 from liftbridge.console.shown import Filter, message_document, place_of
 from liftbridge.console.streams import (
@@ -95,14 +95,15 @@ def make_app(
     async def lifespan(app: Starlette) -> AsyncIterator[None]:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(watch.run)
+            tasks.start_soon(queues.run)
             if renew is not None:
                 tasks.start_soon(renew)
             async with live.running():
                 yield
             tasks.cancel_scope.cancel()
 
-    live = LiveViews()
-    pages = Pages(watch, settings, live)
+    live, queues = LiveViews(), Queues(watch)
+    pages = Pages(watch, settings, live, queues)
     inner = Starlette(
         routes=[*pages.routes(), Mount("/", StaticFiles(directory=STATIC, html=True))],
         lifespan=lifespan,
@@ -115,12 +116,12 @@ def make_app(
 class Pages:
     """The answers to all requests for data."""
 
-    def __init__(self, watch: Watch, settings: Settings, live: LiveViews) -> None:
+    def __init__(self, watch: Watch, settings: Settings, live: LiveViews, queues: Queues) -> None:
         self._watch = watch
         self._live = live
         self._settings = settings
         self._groups = Groups(watch)
-        self._queues = Queues(watch)
+        self._queues = queues
         self._oldest = Oldest(watch)
 
     def routes(self) -> list[BaseRoute]:
@@ -145,6 +146,7 @@ class Pages:
             Route("/api/group", self.group),
             Route("/api/queues", self.queues),
             Route("/api/queue", self.queue),
+            Route("/api/dead-jobs", self.dead_jobs),
             Route("/api/events", self.events),
             Route("/api/preview/{action}", self.preview, methods=["POST"]),
             Route("/api/do/{action}", self.do, methods=["POST"]),
@@ -197,7 +199,8 @@ class Pages:
 
     async def overview(self, request: Request) -> Response:
         snapshot = await self._watch.latest(partial=True)
-        return answer(overview_document(self._watch, snapshot, self._settings.connection))
+        notes = await self._queues.notes()
+        return answer(overview_document(self._watch, snapshot, self._settings.connection, notes))
 
     async def streams(self, request: Request) -> Response:
         snapshot = await self._watch.latest()
@@ -331,6 +334,11 @@ class Pages:
     async def queue(self, request: Request) -> Response:
         stream, group = text_of(request, "stream"), text_of(request, "group")
         return answer(await self._queues.document(stream, group, **_rows(request)))
+
+    async def dead_jobs(self, request: Request) -> Response:
+        stream, group = text_of(request, "stream"), text_of(request, "group")
+        count = whole_of(request, "count", 50, 1, MOST_DEAD_JOBS)
+        return answer(await dead_jobs_document(self._watch.client, stream, group, count))
 
     async def events(self, request: Request) -> Response:
         before = text_of(request, "before", "")

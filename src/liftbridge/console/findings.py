@@ -54,6 +54,8 @@ class Finding:
     partitions: tuple[tuple[str, int], ...] = ()
     """Some of those that it is about."""
     server: str = ""
+    queues: tuple[tuple[str, str], ...] = ()
+    """Some of those that it is about, by stream and group."""
 
 
 def findings_of(snapshot: Snapshot) -> tuple[Finding, ...]:

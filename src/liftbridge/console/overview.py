@@ -31,13 +31,16 @@ def finding_document(finding: Finding, connection: Sequence[str]) -> dict[str, o
         "since": finding.since * 1000,
         "partitions": [{"stream": stream, "partition": number} for stream, number in finding.partitions],
         "server": finding.server or None,
+        "queues": [{"stream": stream, "group": group} for stream, group in finding.queues],
     }
 
 
-def health_document(watch: Watch, connection: Sequence[str]) -> dict[str, object]:
+def health_document(
+    watch: Watch, connection: Sequence[str], notes: Sequence[Finding] = ()
+) -> dict[str, object]:
     """Whether all is well; a part of every page. The level is `unknown` where nobody may or can tell."""
     fault, snapshot = watch.late, watch.snapshot
-    findings = [finding_document(each, connection) for each in watch.findings]
+    findings = [finding_document(each, connection) for each in (*watch.findings, *notes)]
     level = level_of(watch.findings)
     if level == "good" and (snapshot is None or snapshot.status is None):
         level = "unknown"
@@ -53,13 +56,16 @@ def health_document(watch: Watch, connection: Sequence[str]) -> dict[str, object
     }
 
 
-def overview_document(watch: Watch, snapshot: Snapshot, connection: Sequence[str]) -> dict[str, object]:
+def overview_document(
+    watch: Watch, snapshot: Snapshot, connection: Sequence[str], notes: Sequence[Finding] = ()
+) -> dict[str, object]:
+    """`notes` are findings that only this page shows."""
     servers = servers_of(snapshot)
     if watch.late is not None:
         servers = [server | {"state": "unknown"} for server in servers]  # what was seen last says nothing now
     busiest = heapq.nlargest(_BUSIEST, snapshot.users_streams, key=lambda row: (row.rate_in, row.newest or 0))
     return {
-        **health_document(watch, connection),
+        **health_document(watch, connection, notes),
         "partial": snapshot.partial,
         "missing": list(snapshot.missing),
         "totals": {"servers": len(servers), **_totals(snapshot)},

@@ -6,18 +6,24 @@ Tests: tests/console/test_console_queues.py.
 from __future__ import annotations
 
 import time
+from collections.abc import Collection, Iterator
 from dataclasses import asdict
 
 import anyio
 
-from liftbridge.client import QueueDescription, QueuePartition
+from liftbridge.client import Client, LiftbridgeError, QueueDescription, QueuePartition
 from liftbridge.console.answers import RefusedError, milliseconds
+from liftbridge.console.command_line import Command, flag
+from liftbridge.console.findings import Finding, counted
 from liftbridge.console.groups import FRESH_SECONDS
 from liftbridge.console.history import ManySeries
 from liftbridge.console.watch import Watch
 
 _STATES = ("waiting", "in_progress", "delayed", "dead")
 _OPEN_JOBS = 50
+_NAMED_QUEUES = 20
+_OVERVIEW_TIMEOUT = 0.5  # seconds for which the overview waits for newer numbers
+MOST_DEAD_JOBS = 1000
 
 
 class Queues:
@@ -29,6 +35,27 @@ class Queues:
         self._stale_at = 0.0
         self._turn = anyio.Lock()
         self._history = ManySeries(_STATES)
+        self._notes: list[Finding] = []
+        self._poll_wanted = anyio.Event()
+        self._polled = anyio.Event()
+
+    async def run(self) -> None:
+        """Poll for the overview, which has to show a failed server without waiting for its queues."""
+        while True:
+            await self._poll_wanted.wait()
+            try:
+                self._notes = list(_notes_on((await self._latest()).values()))
+            except (LiftbridgeError, RefusedError):  # the page of the queues shows the reason
+                self._notes = []
+            self._polled.set()
+            self._poll_wanted, self._polled = anyio.Event(), anyio.Event()
+
+    async def notes(self) -> list[Finding]:
+        """What the overview says about queues. The servers report blocked queues and lost jobs themselves."""
+        self._poll_wanted.set()
+        with anyio.move_on_after(_OVERVIEW_TIMEOUT):
+            await self._polled.wait()
+        return self._notes
 
     async def _latest(self, *, fresh: bool = False) -> dict[tuple[str, str], QueueDescription]:
         """The queues by stream and group. Raises LiftbridgeError when the server does not tell them."""
@@ -76,6 +103,41 @@ class Queues:
         }
 
 
+async def dead_jobs_document(client: Client, stream: str, group: str, count: int) -> dict[str, object]:
+    """The dead jobs of a queue that died first."""
+    jobs = await client.cluster.dead_jobs(stream, group, limit=count)
+    return {"jobs": [asdict(job) | {"died": milliseconds(job.died)} for job in jobs]}
+
+
+def _notes_on(queues: Collection[QueueDescription]) -> Iterator[Finding]:
+    """Queues that need somebody's attention, although the cluster is healthy."""
+    if dead := sorted((each for each in queues if each.dead), key=lambda each: -each.dead):
+        title = f"{counted(sum(each.dead for each in dead), 'dead job')} in {counted(len(dead), 'queue')}"
+        advice = "Open a queue to see why they failed, and to retry or drop them."
+        yield _note("dead-jobs", title, advice, dead, "queue dead")
+    unserved = [
+        each
+        for each in queues
+        if each.waiting and not (each.workers or each.paused or any(part.error for part in each.partitions))
+    ]
+    if unserved:
+        unserved.sort(key=lambda each: -each.waiting)
+        waiting = counted(sum(each.waiting for each in unserved), "waiting job")
+        title = f"{counted(len(unserved), 'queue')} without workers, with {waiting}"
+        yield _note(
+            "no-workers", title, "Start a worker, or delete a queue that is no longer used.", unserved
+        )
+    if paused := [each for each in queues if each.paused]:
+        advice = "The workers get no jobs until the queue is resumed:"
+        yield _note("paused-queues", counted(len(paused), "paused queue"), advice, paused, "queue resume")
+
+
+def _note(key: str, title: str, advice: str, queues: list[QueueDescription], action: str = "") -> Finding:
+    command = Command(action, (queues[0].stream,), flag("--group", queues[0].group)) if action else None
+    named = tuple((each.stream, each.group) for each in queues[:_NAMED_QUEUES])
+    return Finding(key, "note", title, advice=advice, command=command, queues=named)
+
+
 def _point(queue: QueueDescription) -> dict[str, float | None]:
     known = not any(each.error for each in queue.partitions)
     return {state: getattr(queue, state) if known else None for state in _STATES}
@@ -89,11 +151,11 @@ def _counts(jobs: QueueDescription | QueuePartition) -> dict[str, object]:
 
 
 def _row(queue: QueueDescription) -> dict[str, object]:
-    same = ("stream", "group", "dead_stream", "dead_letters", "max_deliver", "removed")
+    same = ("stream", "group", "dead_stream", "dead_letters", "max_deliver", "removed", "lost", "paused")
     problems = [
         f"The jobs of partition {each.partition} are not counted: {each.error}"
         if each.error
-        else f"Partition {each.partition} takes no further jobs: {each.limit}"
+        else f"Partition {each.partition} is blocked, and takes no further jobs: {each.limit}"
         for each in queue.partitions
         if each.error or each.limit
     ]

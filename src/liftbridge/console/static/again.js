@@ -5,7 +5,14 @@ import { html, useState } from "./lib.js";
 import { link } from "./route.js";
 
 function Plan({ plan, noTtl }) {
+  if (plan.job) {
+    const { stream, group, partition, offset } = plan.job;
+    return html`<div class="plan"><p>This is a dead letter, so nothing is published. Instead, the workers of group${" "}
+      <strong>${group}</strong> get job ${partition}/${offset} of <strong>${stream}</strong> again.</p></div>`;
+  }
   return html`<div class="plan">
+    <p>It becomes a new message with the same key and value. All readers get it, and so do other streams and NATS
+      subscribers of its subject.</p>
     <p>It goes to partition ${plan.partition} of <strong>${plan.stream}</strong>${plan.subject && html`, on its subject <code>${plan.subject}</code>`}.</p>
     ${plan.left_out.length > 0 && html`<p>Left out: ${plan.left_out.join(", ")}.
       ${plan.left_out.includes("Nats-Msg-Id") && " With its id, it would count as a duplicate."}</p>`}
@@ -23,8 +30,6 @@ export function PublishAgain({ stream, message, session, onClose }) {
   return html`<${Change} title=${`Publish message ${whole(message.offset)} again`} action="publish-again" given=${given} stay
     session=${session} button=${ack ? "Publish once more" : "Publish"} onClose=${onClose} onDone=${setAck}
     plan=${(plan) => html`<${Plan} plan=${plan} noTtl=${noTtl} />`}>
-    <p>It becomes a new message with the same key and value. All readers get it, and so do other streams and NATS
-      subscribers of its subject.</p>
     <${Field} label="To stream"><${Input} value=${to} onValue=${setTo} placeholder=${stream} /></${Field}>
     ${expires && html`<label class="check"><input type="checkbox" checked=${noTtl}
       onChange=${(event) => setNoTtl(event.target.checked)} />Without its time to live</label>`}

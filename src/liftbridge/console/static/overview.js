@@ -9,7 +9,7 @@ import { Ago, Badge, Card, Command, Empty, Icon, Loaded, Loading } from "./ui.js
 const SHOWN_PARTITIONS = 6;
 
 export function Finding({ finding }) {
-  const { level, title, detail, advice, command, since, partitions } = finding;
+  const { level, title, detail, advice, command, since, partitions, queues } = finding;
   return html`<article class="finding ${level}">
     <${Icon} name=${level === "note" ? "events" : "alert"} />
     <div>
@@ -19,6 +19,11 @@ export function Finding({ finding }) {
         ${partitions.slice(0, SHOWN_PARTITIONS).map(({ stream, partition }) => html`
           <a key=${`${stream}/${partition}`} class="chip" href=${link("stream", { name: stream })}>${stream}/${partition}</a>`)}
         ${partitions.length > SHOWN_PARTITIONS && html`<span>and more</span>`}
+      </p>`}
+      ${queues.length > 0 && html`<p class="chips">
+        ${queues.slice(0, SHOWN_PARTITIONS).map(({ stream, group }) => html`
+          <a key=${JSON.stringify([stream, group])} class="chip" href=${link("queue", { stream, group })}>${stream} · ${group}</a>`)}
+        ${queues.length > SHOWN_PARTITIONS && html`<a href=${link("queues")}>and more</a>`}
       </p>`}
       ${advice && html`<p class="advice">${advice}</p>`}
       <${Command} line=${command} />

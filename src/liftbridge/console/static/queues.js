@@ -10,6 +10,7 @@ import { Badge, Card, Empty, Loaded, Pager, Search, Time } from "./ui.js";
 
 const ROWS = 50;
 const PROBLEMS = 5;
+const DEAD_JOBS = [50, 1000]; // shown at first, and on request
 const STATES = [
   { key: "waiting", label: "waiting", colour: "--in" },
   { key: "in_progress", label: "in progress", colour: "--out" },
@@ -52,6 +53,8 @@ export function Queues({ at }) {
             <tbody>${data.rows.map((row) => html`<tr key=${JSON.stringify([row.stream, row.group])}>
               <td><a class="title" href=${link("queue", { stream: row.stream, group: row.group })}>${row.stream}</a>
                 <div class="muted">${row.group}</div>
+                ${row.paused && html`<${Badge}>paused</${Badge}>`}
+                ${row.lost > 0 && html`<${Badge} level="bad">${plural(row.lost, "lost job")}</${Badge}>`}
                 ${row.problems.length > 0 && html`<${Badge} level="warn">${plural(row.problems.length, "problem")}</${Badge}>`}</td>
               <${Counts} of=${row} />
             </tr>`)}</tbody></table>`}</section>
@@ -59,8 +62,29 @@ export function Queues({ at }) {
     `}</${Loaded}>`;
 }
 
-function QueueChange({ kind, queue, ...frame }) {
+function QueueChange({ kind, job, queue, ...frame }) {
   const given = { stream: queue.stream, group: queue.group };
+  if (job) {
+    const retry = kind === "retry";
+    const verb = retry ? "Retry" : "Drop";
+    return html`<${Change} title=${`${verb} job ${job.partition}/${job.offset}`} action=${`${kind}-job`} button=${verb} danger=${!retry}
+      given=${{ ...given, partition: job.partition, offset: job.offset }} ...${frame}>
+      <p>${retry
+        ? `The workers of this group get the job again, up to ${plural(queue.max_deliver, "time")}.`
+        : "The job is never retried. Its letter stays in the dead-letter stream."}</p></${Change}>`;
+  }
+  if (kind === "pause") {
+    return html`<${Change} title="Pause the queue" action="pause-queue" given=${given} button="Pause" ...${frame}>
+      <p>The workers finish the jobs that they hold, and get no more. Publishers and other groups continue.</p></${Change}>`;
+  }
+  if (kind === "resume") {
+    return html`<${Change} title="Resume the queue" action="resume-queue" given=${given} button="Resume" ...${frame}>
+      <p>The workers get jobs again.</p></${Change}>`;
+  }
+  if (kind === "lost") {
+    return html`<${Change} title="Dismiss lost jobs" action="purge-queue" given=${{ ...given, lost: true }} button="Dismiss" ...${frame}>
+      <p>The servers stop reporting ${plural(queue.lost, "lost job")} as a problem. This brings no job back.</p></${Change}>`;
+  }
   if (kind === "retry") {
     return html`<${Change} title="Retry dead jobs" action="retry-queue" given=${given} button="Retry" ...${frame}>
       <p>The workers get ${plural(queue.dead, "dead job")} again, each up to ${plural(queue.max_deliver, "time")}.</p></${Change}>`;
@@ -84,24 +108,47 @@ function OpenJobs({ stream, jobs }) {
     </tr>`)}</tbody></table></${Card}>`;
 }
 
+// The list is read from the dead-letter stream, so it is loaded again only when the numbers change.
+function DeadJobs({ queue, onChange }) {
+  const [count, setCount] = useState(DEAD_JOBS[0]);
+  const { stream, group, dead, dead_letters: letters } = queue;
+  const state = useData(path("dead-jobs", { stream, group, count, version: `${dead}-${letters}` }));
+  const button = (kind, text, job) => html`<button type="button" aria-label=${`${text} job ${job.partition}/${job.offset}`}
+    onClick=${() => onChange({ kind, job })}>${text}</button>`;
+  const more = dead > count && html`<span class="muted">The first ${whole(count)} of ${whole(dead)}${" "}
+    ${count < DEAD_JOBS[1] && html`<button type="button" onClick=${() => setCount(DEAD_JOBS[1])}>Show more</button>`}</span>`;
+  return html`<${Card} title="Dead jobs" flush aside=${more}><${Loaded} state=${state}>${({ jobs }) => html`<table class="dead">
+    <thead><tr><th>Job</th><th>Reason</th><th class="number wide">Deliveries</th><th class="medium">Died</th><th aria-label="Actions"></th></tr></thead>
+    <tbody>${jobs.map((job) => html`<tr key=${`${job.partition}/${job.offset}/${job.letter}`}>
+      <td><a href=${link("message", { stream: queue.dead_stream, partition: 0, offset: job.letter })}>${job.partition}/${job.offset}</a></td>
+      <td class="reason">${job.reason || DASH}</td>
+      <td class="number wide">${whole(job.deliveries)}</td>
+      <td class="medium"><${Time} at=${job.died} /></td>
+      <td><div class="tools">${button("retry", "Retry", job)}${button("drop", "Drop", job)}</div></td>
+    </tr>`)}</tbody></table>`}</${Loaded}></${Card}>`;
+}
+
 export function Queue({ at, session }) {
-  const [changing, setChanging] = useState("");
+  const [changing, setChanging] = useState(null);
   const first = Number(at.first) || 0;
   const state = useData(path("queue", { stream: at.stream, group: at.group, first, count: ROWS }), { every: 3000 });
-  const button = (kind, text) => html`<button type="button" onClick=${() => setChanging(kind)}>${text}</button>`;
+  const button = (kind, text) => html`<button type="button" onClick=${() => setChanging({ kind })}>${text}</button>`;
   return html`
     <p class="crumbs"><a href=${link("queues")}>Work queues</a></p>
     <${Loaded} state=${state}>${({ queue, partitions, found, jobs, history }) => html`
-      <header class="page"><div><h1>${queue.group}</h1>
+      <header class="page"><div><h1>${queue.group}${queue.paused && html` <${Badge}>paused</${Badge}>`}</h1>
         <p>${plural(queue.workers, "worker")} on <a href=${link("stream", { name: queue.stream })}>${queue.stream}</a>, ${plural(queue.done, "job")} done
           ${queue.dead_letters > 0 && html`, <a href=${link("stream", { name: queue.dead_stream })}>${plural(queue.dead_letters, "dead letter")}</a>`}</p></div>
         <div class="tools">${queue.dead > 0 && [button("retry", "Retry dead jobs"), button("dead", "Drop dead jobs")]}
-          ${button("open", "Drop open jobs")}</div></header>
+          ${button("open", "Drop open jobs")}
+          ${queue.paused ? button("resume", "Resume queue") : button("pause", "Pause queue")}</div></header>
       ${queue.problems.slice(0, PROBLEMS).map((text) => html`<p class="missing" key=${text}>${text}</p>`)}
       ${queue.problems.length > PROBLEMS && html`<p class="missing">and ${plural(queue.problems.length - PROBLEMS, "more problem")}</p>`}
-      ${queue.removed > 0 && html`<p class="missing">Retention or a purge of the stream has removed ${plural(queue.removed, "job")} that nobody had done.</p>`}
+      ${queue.removed > 0 && html`<p class="missing">Retention or a purge of the stream has removed ${plural(queue.removed, "job")} that nobody had done.${" "}
+        ${queue.lost > 0 && button("lost", "Dismiss lost jobs")}</p>`}
       <dl class="tiles">${STATES.map(({ key, label }) => html`<${Tile} key=${key} name=${label[0].toUpperCase() + label.slice(1)}
         value=${queue.known ? short(queue[key]) : DASH} />`)}</dl>
+      ${queue.dead > 0 && html`<${DeadJobs} queue=${queue} onChange=${setChanging} />`}
       <${Card} title="Jobs"><${Chart} data=${history} series=${STATES} format=${short} label="Jobs of the queue" /></${Card}>
       ${jobs.length > 0 && html`<${OpenJobs} stream=${queue.stream} jobs=${jobs} />`}
       <${Card} title="Partitions" flush><table>
@@ -109,6 +156,6 @@ export function Queue({ at, session }) {
         <tbody>${partitions.map((each) => html`<tr key=${each.partition}><td>${each.partition}</td><${Counts} of=${each} /></tr>`)}</tbody>
       </table></${Card}>
       <${Pager} first=${first} count=${ROWS} found=${found} onPage=${(start) => go("queue", { ...at, first: start }, { replace: true })} />
-      ${changing && html`<${QueueChange} kind=${changing} queue=${queue} session=${session} onClose=${() => setChanging("")} onDone=${state.reload} />`}
+      ${changing && html`<${QueueChange} ...${changing} queue=${queue} session=${session} onClose=${() => setChanging(null)} onDone=${state.reload} />`}
     `}</${Loaded}>`;
 }
