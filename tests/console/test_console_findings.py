@@ -6,6 +6,7 @@ import pytest
 from console_support import server_status as server
 
 from liftbridge.client import BrokerState, BrokerStatus, ClusterStatus, Metadata, PartitionStatus, Problem
+from liftbridge.client.cluster_upgrades import UpgradeStatus
 from liftbridge.console.findings import findings_of, level_of
 from liftbridge.console.snapshot import Snapshot
 
@@ -94,3 +95,12 @@ def test_what_was_asked_for_is_no_fault():
         "liftbridge cluster remove c --end",
         None,
     ]
+
+
+def test_unfinished_upgrade_is_a_note_with_the_command_once_no_server_is_outdated():
+    upgrade = UpgradeStatus(False, 4, "0.3.0", outdated=(), held=True, finish_time=None, disabled=())
+    (finding,) = found(upgrade=upgrade)
+    assert (finding.level, finding.command.line()) == ("note", "liftbridge cluster upgrade finish")
+    assert "rollback to version 0.3.0 is still possible" in finding.detail
+    assert found(upgrade=replace(upgrade, outdated=("c",)))[0].command is None
+    assert found(upgrade=replace(upgrade, finished=True)) == ()

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from liftbridge.cli.cluster_upgrade import describe_upgrade
 from liftbridge.cli.output import listed
 from liftbridge.client import BrokerState, ClusterStatus, Metadata, PartitionStatus, Problem
 from liftbridge.console.command_line import Command, switch
@@ -119,6 +120,7 @@ def _of_status(status: ClusterStatus) -> Iterator[Finding]:
     yield from _notices(status)
     yield from _quotas(status)
     yield from _under_way(status)
+    yield from _of_upgrade(status)
 
 
 def _explained_by(status: ClusterStatus, away: set[str]) -> int:
@@ -298,11 +300,21 @@ def _under_way(status: ClusterStatus) -> Iterator[Finding]:
         detail = "" if not status.rebalancing else "More moves may begin until all is even."
         end = Command("cluster rebalance", (), switch("--end")) if status.rebalancing else None
         yield Finding("moving", "note", f"{counted(status.moving, 'partition')} moving", detail, command=end)
-    levels = {each.feature_level for each in status.brokers if each.state is not BrokerState.FENCED}
-    if len(levels) > 1:
-        behind = [each.id for each in status.brokers if each.feature_level == status.feature_level]
-        detail = f"{listed(behind)} {'runs' if len(behind) == 1 else 'run'} an older version than the others."
-        yield Finding("upgrade", "note", "An upgrade is under way", detail)
+
+
+def _of_upgrade(status: ClusterStatus) -> Iterator[Finding]:
+    upgrade = status.upgrade
+    if upgrade is None:  # the answering server is too old to know
+        levels = {each.feature_level for each in status.brokers if each.state is not BrokerState.FENCED}
+        if len(levels) > 1:
+            behind = [each.id for each in status.brokers if each.feature_level == status.feature_level]
+            verb = "runs" if len(behind) == 1 else "run"
+            detail = f"{listed(behind)} {verb} an older version than the others."
+            yield Finding("upgrade", "note", "An upgrade is under way", detail)
+    elif not upgrade.finished:
+        detail = " ".join(describe_upgrade(upgrade)).replace("`", "")
+        finish = None if upgrade.outdated else Command("cluster upgrade finish")
+        yield Finding("upgrade", "note", "The upgrade is not finished", detail, command=finish)
 
 
 # -- other servers -------------------------------------------------------------------------------------
