@@ -133,6 +133,27 @@ def test_job_that_blocks_the_event_loop_beyond_its_timeout_goes_to_another_worke
             assert next(jobs).value == b"hangs"
 
 
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_worker_in_a_daemon_thread_does_not_hold_up_the_exit_for_its_grace(server, plain, concurrency):
+    code = f"""
+import threading, time, liftbridge.client.sync
+client, started = liftbridge.client.sync.connect({server.address!r}), threading.Event()
+def handler(job):
+    started.set()
+    while True:
+        time.sleep(0.01)
+def work():
+    try:
+        client.work({filled(plain, 1)!r}, handler, group="g", grace=600, concurrency={concurrency})
+    except liftbridge.client.ClientClosedError:
+        pass
+threading.Thread(target=work, daemon=True).start()
+started.wait()
+"""
+    with program("-c", code) as worker:
+        assert worker.wait(TIMEOUT) == 0
+
+
 def test_handler_can_end_its_child_with_sigterm(server, plain):
     name = filled(plain)
     plain.publish(name, b"forks")

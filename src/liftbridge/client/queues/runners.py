@@ -19,8 +19,7 @@ from types import CoroutineType
 import anyio
 import sniffio
 
-from liftbridge.client.background import DetachedTask
-from liftbridge.client.errors import ClientClosedError
+from liftbridge.client.background import DetachedTask, for_signals
 from liftbridge.client.queues.holdings import Delivery
 from liftbridge.client.queues.intake import Intake
 from liftbridge.client.queues.interruption import Interrupter
@@ -117,6 +116,7 @@ class ThreadRunner(Runner):
         self._loop = loop
         self._handler = handler
         self._interrupter = Interrupter()
+        self._report_end = for_signals(self.ended.set)  # unlike `loop.call`, also while the client closes
 
     def interrupt(self) -> None:
         self._interrupted = True
@@ -138,8 +138,8 @@ class ThreadRunner(Runner):
         except Exception as error:  # raised again by `work`
             self.failure = error
         finally:
-            with suppress(ClientClosedError):
-                self._loop.call(self.ended.set)
+            with suppress(RuntimeError):  # the event loop is closed
+                self._report_end()
 
     async def _settle_and_take(
         self, job: Delivery, failure: BaseException | None, gets_ctrl_c: bool

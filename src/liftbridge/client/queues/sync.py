@@ -18,7 +18,6 @@ from datetime import timedelta
 from typing import Any
 
 from liftbridge.client.background import Background
-from liftbridge.client.background import Job as Task
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.queues import jobs, methods
 from liftbridge.client.queues.holdings import Delivery
@@ -142,21 +141,23 @@ class _CallerThread:
         self._submitted.put(runner)
 
     def run(self, supervisor: Supervisor, tasks: Background) -> None:
+        finished = threading.Event()
+
         async def supervise() -> None:
             try:
                 await supervisor.run(tasks)
             finally:
+                finished.set()
                 self._submitted.put(None)
 
-        supervising = Held(self._loop, self._loop.call(Task, tasks, supervise))
-        supervising.open()
+        self._loop.call(tasks.start_soon, supervise)
         try:
             while (runner := self._submitted.get()) is not None:
                 runner.run()
         finally:
             with suppress(ClientClosedError):
                 self._loop.call(self._stop)
-                supervising.close(failed=False)
+                finished.wait()
 
     def _stop(self) -> None:
         """After Ctrl-C, the supervisor must not wait for a runner that will never be executed."""
