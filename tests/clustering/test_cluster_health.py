@@ -46,6 +46,12 @@ def test_lost_server_and_lost_majority_are_reported_until_they_return(tmp_path):
         last.wait_log("server s2 is back")
         assert len(warnings(last, "server s2 is down")) == 1
 
+        # A server that starts without a majority warns, too.
+        last.kill()
+        servers[2].kill()
+        servers[1].spawn()
+        until(lambda: warnings(servers[1], "no controller with a majority"))
+
 
 def test_server_is_found_where_it_listens_or_its_address_is_named(tmp_path):
     servers, wrong = Servers(tmp_path, 2), free_port()

@@ -144,7 +144,10 @@ async def test_nats_connection_uses_client_certificate(files: Path) -> None:
             lambda d: TlsConfig(key=d / "junk", cert=d / "server.pem"),
             "tls.cert .* and tls.key .*junk cannot be used",
         ),
-        (lambda d: TlsConfig(key=d / "locked.key", cert=d / "server.pem"), "without a pass phrase"),
+        (lambda d: TlsConfig(key=d / "locked.key", cert=d / "server.pem"), "tls.key has a pass phrase"),
+        (lambda d: TlsConfig(key=d / "server.pem", cert=d / "server.key"), "tls.cert has a private key and"),
+        (lambda d: TlsConfig(key=d / "server.pem", cert=d / "server.pem"), "tls.key has no private key"),
+        (lambda d: TlsConfig(key=d / "server.key", cert=d / "junk"), "tls.cert has no line"),
         (
             lambda d: TlsConfig(
                 key=d / "server.key",

@@ -56,10 +56,10 @@ class ClusterHealth(Part):
 
     async def _run(self) -> None:
         while not self._parts.stopping:
-            # A starting server reports what it waits for, and a removed one why it stops.
-            if self._parts.serving and not self._cluster.removal:
+            if self._cluster.runs and not self._cluster.removal:
                 self._check_controller()
-                self._check_servers()
+                if self._parts.serving:  # before that, the metadata may be outdated
+                    self._check_servers()
             await trio.sleep(POLL_INTERVAL)
 
     def _check_controller(self) -> None:
@@ -69,24 +69,29 @@ class ClusterHealth(Part):
                 logger.info("this server reaches a controller again")
             self._polls_without_lease = 0
             return
+        voters = self._controller.consensus.core.members.voters
+        if not self._parts.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
+            return  # a starting server has no lease yet, even if a majority is there
         self._polls_without_lease += 1
         if self._polls_without_lease == CONTROLLER_POLLS:
             logger.warning("%s", self._no_controller())
 
-    def _no_controller(self) -> ServerProblem:
+    def _missing_voters(self) -> list[str]:
         voters = self._controller.consensus.core.members.voters
-        missing = sorted(
+        return sorted(
             broker.id
             for broker in self._controller.state.brokers.values()
             if broker.node_id in voters
             and broker.id != self._controller.broker
             and not self._cluster.is_linked(broker.id)
         )
-        reason = "this server reaches no controller, so it cannot change metadata"
-        advice = "check the logs of the other servers and the network between them"
-        if missing:
+
+    def _no_controller(self) -> ServerProblem:
+        reason = "this server cannot change metadata, because it reaches no controller with a majority"
+        advice = "start the servers that are down, or check the network between the servers"
+        if missing := self._missing_voters():
             names = ", ".join(missing)
-            reason += f": that needs a majority of the voters, and there is no connection to {names}"
+            reason += f": there is no connection to {names}"
             advice = f"start {names}, or check the network between the servers"
         return ServerProblem("no_controller", reason, advice, unready=True)
 
