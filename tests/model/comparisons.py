@@ -6,13 +6,14 @@ consumer read all that it can still get.
 
 from __future__ import annotations
 
-import time
 from datetime import timedelta
+
+from waiting import until
 
 from model import consumers
 from model.consumers import place_of
 from model.sites import TIMEOUT
-from model.stream_model import Place, State
+from model.stream_model import Job, Queue, State
 
 CURSOR = "report"
 
@@ -29,14 +30,10 @@ def same_messages(what, found, expected):
 
 def eventually(check, *arguments):
     """Repeat a check of something that servers do in the background until it passes."""
-    deadline, delay = time.monotonic() + TIMEOUT, 0.01
-    while True:
-        try:
-            return check(*arguments)
-        except AssertionError:  # noqa: PERF203
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(delay := min(delay * 1.5, 0.5))
+    try:
+        until(lambda: check(*arguments) is None, TIMEOUT, retry_on=AssertionError)
+    except AssertionError as timeout:
+        raise timeout.__cause__ from None  # the difference that remained
 
 
 def check_stream(client, stream):
@@ -94,15 +91,18 @@ def _check_queues(client, stream):
         if stream.paused and any(each.error for each in found.partitions):
             continue  # a partition that has been paused since its server started has no figures
         same(f"errors of {group}", [each.error for each in found.partitions if each.error], [])
-        same(f"done jobs of {group}", found.done, len(queue.having(State.DONE)))
+        same(f"done jobs of {group}", found.done, queue.done)
+        same(f"pause of {group}", found.paused, queue.paused)
         same(f"running jobs of {group}", found.in_progress, 0)
         # A job with a delay counts as waiting until the leader has read it.
         least = len(queue.having(State.DUE, State.DELAYED))
         _between(f"open jobs of {group}", found.waiting + found.delayed, least, least + queue.removed)
-        dead = queue.having(State.DEAD).values()
-        _between(
-            f"dead jobs of {group}", found.dead, sum(job.letter in stream.letters for job in dead), len(dead)
-        )
+        dead = queue.having(State.DEAD)
+        letters = sorted(job.letter.reason for place, job in dead.items() if stream.has_letter(place, job))
+        _between(f"dead jobs of {group}", found.dead, len(letters), len(letters) + queue.unusable)
+        if not stream.paused:
+            listed = client.cluster.dead_jobs(stream.name, group, limit=1000)
+            same(f"list of dead jobs of {group}", sorted(each.reason for each in listed), letters)
 
 
 def _between(what, found, least, most):
@@ -129,49 +129,69 @@ def check_encrypted(site, stream):
                     continue  # the cleaner has just removed it
 
 
-def check_recovery(client, earlier, latest, complete_until):
-    """Check that consumers skip nothing, and repeat nothing that they had finished in `earlier`.
+def check_recovery(client, states, complete_until):
+    """Check that consumers skip nothing, and repeat nothing that they had finished in the first of `states`.
 
-    The server has some state between the models `earlier` and `latest`. It may lack the messages after
-    the time `complete_until`.
+    Each consumer of the server is as in one of these models, of which the last is the newest. The server may
+    lack the messages after the time `complete_until`.
     """
+    earlier, latest = states[0], states[-1]
     name = latest.name
     partitions = sorted(client.stream(name).partitions)
     # A consumer has seen all of a partition when it gets this message.
     last = {place_of(client.publish(name, b"last", partition=number)) for number in partitions}
-    stored = {
-        each: message
-        for each, message in consumers.read_messages(client, name, partitions).items()
-        if each not in last
-    }
-    same_messages(
-        "messages", stored, {each: latest.published[each] for each in stored.keys() & latest.published.keys()}
-    )
+    stored = consumers.read_messages(client, name, partitions)
+    stored = {place: message for place, message in stored.items() if place not in last}
+    published = {place: message for place, message in latest.published.items() if place in stored}
+    same_messages("messages", stored, published)
     ends = dict(last)
-    covered = {
-        each
-        for each, message in latest.published.items()
-        if each.offset < ends.get(each.partition, 0) or message.timestamp <= complete_until
+    copied = {
+        place
+        for place, message in latest.messages.items()
+        if place.offset < ends.get(place.partition, 0) or message.timestamp <= complete_until
     }
-    same("lost messages", covered & latest.messages.keys() - stored.keys(), set())
+    same("lost messages", copied - stored.keys(), set())
     same("erased messages that are back", earlier.erased & stored.keys(), set())
     for group in latest.groups:
-        required = last | covered.intersection(latest.backlog(group))
+        required = last | copied.intersection(latest.backlog(group))
         _recover_group(client, name, group, earlier.groups.get(group), required)
-    for group, queue in latest.queues.items():
-        unfinished = queue.having(State.DUE, State.DEAD).items()
-        required = {each for each, job in unfinished if job.letter in (None, *latest.letters)}
-        forbidden = {each for each, (state, _) in latest.delays.items() if state is State.DELAYED}
-        # The job of a removed message depends on the state that leads to its letter.
-        saved = earlier.queues[group].jobs if group in earlier.queues else {}
-        required = {each for each in required if each in stored or saved.get(each) == queue.jobs[each]}
-        if group in earlier.queues:
-            finished = earlier.queues[group].having(State.DONE, State.DELAYED, State.DROPPED)
-            # A mirror keeps the messages that a purge has removed from its source, and so their jobs.
-            forbidden |= {
-                each for each, job in finished.items() if job.state is State.DONE or each in earlier.messages
-            }
+    for group in latest.queues:
+        required = {
+            place for place in latest.published if _is_required(states, group, place, place in copied)
+        }
+        forbidden = {place for place in latest.published if _is_forbidden(states, group, place)}
         _recover_queue(client, name, group, last | required, forbidden - last)
+
+
+def _jobs(states, group, place):
+    """The job of a message in each state. It is a new one where the queue does not have it yet."""
+    latest = states[-1]
+    new = Job(latest.published[place], *latest.delays[place])
+    return [each.queues.get(group, Queue()).jobs.get(place, new) for each in states]
+
+
+def _is_required(states, group, place, is_copied):
+    """Whether a worker must get a job when the dead ones are retried."""
+    jobs = _jobs(states, group, place)
+    return all(
+        (job.state is State.DUE and is_copied)
+        or (
+            job.state in (State.DUE, State.DEAD)
+            and states[-1].has_letter(place, job)
+            and (is_copied or job.letter == jobs[0].letter)
+        )
+        for job in jobs
+    )
+
+
+def _is_forbidden(states, group, place):
+    # A copy may keep a message that a purge has removed from the original, and then its job too.
+    return all(
+        job.state in (State.DONE, State.DELAYED)
+        or place in state.erased
+        or (job.state is State.DROPPED and place in state.messages)
+        for state, job in zip(states, _jobs(states, group, place), strict=True)
+    )
 
 
 def _recover_group(client, name, group, positions, required):
@@ -190,12 +210,13 @@ def _recover_queue(client, name, group, required, forbidden):
         return [(job, "done", "") for job, _ in taken]
 
     if client.cluster.queues(name, group):
+        client.cluster.resume_queue(name, group)
         client.cluster.retry_dead_jobs(name, group)
     received = [place_of(job) for job in consumers.work(client, name, group, required.issubset, all_done)]
     same(f"jobs that {group} skips", required.difference(received), set())
     same(f"finished or delayed jobs that {group} gets", forbidden.intersection(received), set())
     same(
         f"jobs that {group} gets twice",
-        {Place(*each) for each in received if received.count(each) > 1},
+        {each for each in received if received.count(each) > 1},
         set(),
     )

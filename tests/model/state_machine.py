@@ -109,6 +109,11 @@ class StreamMachine(RuleBasedStateMachine):
 
     retry_dead = step("retry_dead", group=queues)
     purge_queue = step("purge_queue", group=queues, what=st.sampled_from(["open", "dead"]))
+    retry_job = step("retry_job", group=queues, job=numbers)
+    drop_job = step("drop_job", group=queues, job=numbers)
+    seek_queue = step("seek_queue", group=queues, message=numbers)
+    pause_queue = step("pause_queue", group=queues)
+
     edit = step("edit", edits(EDITS + RESETS))
     edit_subjects = step("edit_subjects")
     add_partition = step("add_partition")

@@ -11,7 +11,7 @@ import itertools
 import time
 from collections import Counter
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -88,7 +88,7 @@ class Scenario:
         """Let every consumer get what is left."""
         if self.stream is not None:
             self.resume()
-            comparisons.check_recovery(self.client, self.stream, self.stream, time.time_ns())
+            comparisons.check_recovery(self.client, [self.stream], time.time_ns())
 
     def create(self, site="east", partitions=1, encryption=None):
         for each in self.sites.values():
@@ -97,7 +97,9 @@ class Scenario:
         name = f"orders{next(_numbers)}"
         own = {} if encryption is None else {"encryption": encryption}
         self.client.create_stream(name, partitions=partitions, **own)
-        self.stream = Stream(name, [name], self.site.defaults | own, [0] * partitions, [0] * partitions)
+        self.stream = Stream(
+            name, [name], self.site.defaults | own, [0] * partitions, [0] * partitions, bool(own)
+        )
         self.history = [(0, deepcopy(self.stream))]
 
     # Publishers.
@@ -145,6 +147,9 @@ class Scenario:
     def work(self, group="mail", outcomes=("done",)):
         """A worker takes all due jobs, and gives them these outcomes in turn."""
         stream = self.stream
+        if stream.queue(group).paused:
+            self.client.cluster.resume_queue(stream.name, group)
+            stream.queue(group).paused = False
         due = stream.queue(group).having(State.DUE)
         if not due:  # otherwise it could leave before it has created the queue
             self._publish()
@@ -173,13 +178,52 @@ class Scenario:
         retried = self.client.cluster.retry_dead_jobs(self.stream.name, group).retried
         return same("retried jobs", retried, self.stream.retry_dead(group))
 
+    def retry_job(self, group="mail", job=0):
+        place = self._choose_job(group, job, State.DEAD, State.DELAYED)
+        if place is None:
+            return SKIPPED
+        self.client.cluster.retry_job(self.stream.name, group, place.offset, partition=place.partition)
+        return self.stream.retry(group, place)
+
+    def drop_job(self, group="mail", job=0):
+        place = self._choose_job(group, job, State.DUE, State.DEAD, State.DELAYED)
+        if place is None:
+            return SKIPPED
+        self.client.cluster.drop_job(self.stream.name, group, place.offset, partition=place.partition)
+        self.stream.queues[group].jobs[place].state = State.DROPPED
+        return None
+
+    def _choose_job(self, group, number, *states):
+        stream = self.stream
+        jobs = stream.queues[group].having(*states) if group in stream.queues else {}
+        places = [at for at, job in jobs.items() if job.state is not State.DEAD or stream.has_letter(at, job)]
+        if not places:
+            return None
+        self.resume()
+        return _choose(places, number)
+
+    def seek_queue(self, group="mail", message=0):
+        if group not in self.stream.queues or not self.stream.messages:
+            return SKIPPED
+        self.resume()
+        place = _choose(list(self.stream.messages), message)
+        self.client.cluster.seek_queue(self.stream.name, group, place.offset, partitions=[place.partition])
+        return self.stream.seek(group, place)
+
+    def pause_queue(self, group="mail"):
+        """The next worker resumes it."""
+        if group not in self.stream.queues:
+            return SKIPPED
+        self.resume()
+        self.stream.queues[group].paused = True
+        return self.client.cluster.pause_queue(self.stream.name, group)
+
     def purge_queue(self, group="mail", what="open"):
         if group not in self.stream.queues:
             return SKIPPED
         self.resume()
         self.client.cluster.purge_queue(self.stream.name, group, what)
-        states = [State.DEAD] if what == "dead" else [State.DUE, State.DELAYED]
-        return self.stream.drop_jobs(group, *states)
+        return self.stream.purge_queue(group, what)
 
     def read_group(self, group="billing", count=1):
         stream = self.stream
@@ -341,7 +385,7 @@ class Scenario:
         site, path = self.site.other, self.backups[-1].address.partition("#")[0]
         site.delete_streams()
         site.command("restore", path, "--until", f"@{moment // SECOND}.{moment % SECOND:09}")
-        comparisons.check_recovery(site.client, earlier, present, complete_until=moment)
+        comparisons.check_recovery(site.client, [earlier, present], complete_until=moment)
         self.create(site.name, len(present.ends))
 
     def copy(self, elsewhere=False):
@@ -362,6 +406,8 @@ class Scenario:
     def _continue_with(self, site, stream):
         """Go on with a copy. Whether the copy of a paused partition is paused is not specified."""
         self.site, self.stream, self.mirror, self.newest_in_s3 = site, stream, None, None
+        if not stream.has_own_encryption:
+            stream.settings["encryption"] |= site.defaults["encryption"]
         stream.paused &= comparisons.paused_partitions(self.client, stream.name)
         self.history = [(0, deepcopy(stream))]
         comparisons.check_encrypted(site, stream)
@@ -416,9 +462,14 @@ class Scenario:
         lost, site = self.site, self.site.other
         complete_until = site.command("stream", "info", self.stream.name)["mirror"]["complete_until"] or 0
         lost.stop(kill=True)
-        reported = site.command("mirror", "promote", self.stream.name)["consumer_state_time"] or 0
-        earlier = [stream for reached, stream in self.history if reached <= reported][-1]
-        comparisons.check_recovery(site.client, earlier, self.stream, complete_until)
+        reported = site.command("mirror", "promote", self.stream.name)["consumer_state_time"]
+        if reported:
+            first = max(number for number, (reached, _) in enumerate(self.history) if reached <= reported)
+            states = [stream for _, stream in self.history[first:]]
+        else:  # the mirror may have no consumer state at all
+            states = [stream for _, stream in self.history]
+            states.insert(0, replace(states[0], groups={}, queues={}, erased=set()))
+        comparisons.check_recovery(site.client, states, complete_until)
         lost.start()
         return self.create(site.name, len(self.stream.ends))
 

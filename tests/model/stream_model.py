@@ -69,11 +69,17 @@ class Queue:
     """The jobs of a group.
 
     Attributes:
+        done: how many confirmations it has had.
         removed: open jobs whose messages were removed. The server counts them until it tries to read them.
+        unusable: dead jobs that were erased, or whose letters were. The server counts them until all dead
+            jobs are retried or purged.
     """
 
     jobs: dict[Place, Job] = field(default_factory=dict)
+    done: int = 0
     removed: int = 0
+    unusable: int = 0
+    paused: bool = False
 
     def having(self, *states: State) -> dict[Place, Job]:
         return {place: job for place, job in self.jobs.items() if job.state in states}
@@ -87,9 +93,10 @@ class Stream:
         settings: those in effect, whether the stream or its server has set them.
         ends: the next offset of each partition.
         starts: the offset of each partition below which a purge or retention has removed everything.
+        has_own_encryption: if not, a server that encrypts by default also encrypts its copy of the stream.
         messages: what subscribers get.
         published: every message that the stream has ever had.
-        erased: where messages were erased or have expired. No later copy may have those.
+        erased: where messages were erased or have expired. No later copy may have them, nor any worker.
         delays: the state in which a new queue finds the job of a message, and when that is due.
         ids: the offset of the message with a `Nats-Msg-Id`, by partition and id.
         uncertain_ids: ids of removed messages, which a server forgets at some point.
@@ -102,6 +109,7 @@ class Stream:
     settings: dict[str, Any]
     ends: list[int]
     starts: list[int]
+    has_own_encryption: bool = False
     messages: dict[Place, Message] = field(default_factory=dict)
     published: dict[Place, Message] = field(default_factory=dict)
     erased: set[Place] = field(default_factory=set)
@@ -134,6 +142,8 @@ class Stream:
 
     def erase(self, place):
         self.erased.add(place)
+        for queue in self.queues.values():
+            queue.unusable += place in queue.having(State.DEAD)
         self._remove({place})
 
     def trim(self, partition, start):
@@ -174,6 +184,7 @@ class Stream:
         job = self.queues[group].jobs[place]
         if outcome == "done":
             job.state = State.DONE
+            self.queues[group].done += 1
             return
         job.failures += 1
         if outcome == "reject" or job.failures >= MAX_DELIVER:
@@ -183,24 +194,49 @@ class Stream:
         elif outcome == "postpone":
             job.state = State.DELAYED
 
-    def retry_dead(self, group):
-        """Returns how many jobs are due again. Those whose letters were erased are lost."""
-        dead = self.queues[group].having(State.DEAD).values()
-        for job in dead:
-            job.state, job.failures = State.DUE if job.letter in self.letters else State.DROPPED, 0
-        return sum(job.state is State.DUE for job in dead)
+    def retry(self, group, place):
+        """An operator retries a dead or delayed job. Returns whether it is due, and not lost."""
+        job = self.queues[group].jobs[place]
+        if job.state is State.DEAD:
+            job.state, job.failures = State.DUE if self.has_letter(place, job) else State.DROPPED, 0
+        else:
+            job.state, job.not_before = State.DUE, 0
+        return job.state is State.DUE
 
-    def drop_jobs(self, group, *states):
-        for job in self.queues[group].having(*states).values():
+    def retry_dead(self, group):
+        """Returns how many dead jobs are due again."""
+        self.queues[group].unusable = 0
+        return sum(self.retry(group, place) for place in self.queues[group].having(State.DEAD))
+
+    def seek(self, group, start):
+        """The messages from a place on are new jobs, and earlier open jobs of that partition are dropped."""
+        jobs = self.queues[group].jobs
+        for place in [each for each in self.published if each.partition == start.partition]:
+            if place >= start and place in self.messages:
+                jobs[place] = Job(self.messages[place], *self.delays[place])
+            elif place in jobs and (place >= start or jobs[place].state in (State.DUE, State.DELAYED)):
+                jobs[place].state = State.DROPPED
+
+    def has_letter(self, place, job):
+        """Whether a job can be delivered from its dead letter."""
+        return job.letter in self.letters and place not in self.erased
+
+    def purge_queue(self, group, what):
+        queue = self.queues[group]
+        for job in queue.having(*{"open": [State.DUE, State.DELAYED], "dead": [State.DEAD]}[what]).values():
             job.state = State.DROPPED
+        if what == "dead":
+            queue.unusable = 0
 
     def erase_letter(self, letter):
         self.letters.remove(letter)
+        queue = self.queues[letter.group]
+        queue.unusable += any(job.letter == letter for job in queue.having(State.DEAD).values())
         self._drop_unreadable_jobs()
 
     def _drop_unreadable_jobs(self):
         for queue in self.queues.values():
             for place, job in queue.having(State.DUE, State.DELAYED).items():
-                if place not in self.messages and job.letter not in self.letters:
+                if place not in self.messages and not self.has_letter(place, job):
                     job.state = State.DROPPED
                     queue.removed += 1

@@ -1,11 +1,14 @@
 """A short run of the model test: fixed lists of steps, and the first seeds. `make model` runs it for long."""
 
+import json
+from collections import Counter
 from copy import deepcopy
 
 import pytest
 
 from model import comparisons
 from model.sites import two_sites
+from model.state_machine import StepsFailed, run_seed
 from model.steps import Scenario, play
 from model.stream_model import Place, State
 
@@ -30,6 +33,36 @@ STORIES = {
         ("work", {"outcomes": ["retry"]}),
         ("retention", {"keep": 2}),
     ],
+    "backups": [
+        ("backup", {"s3": True}),
+        ("erase", {"message": 0}),
+        ("pause_queue", {}),
+        ("pause", {}),
+        ("restore", {"s3": True, "elsewhere": True}),
+        ("retry_dead", {}),
+        ("work", {"outcomes": ["reject", "retry"]}),
+        ("restore", {"rename": True}),
+        ("copy", {"elsewhere": True}),
+        ("restore", {"backup": 0}),
+    ],
+    "restore to a time": [
+        ("backup", {"s3": True}),
+        ("erase", {"message": 4}),
+        ("publish", {"messages": [{}]}),
+        ("restore_until", {}),
+    ],
+    "mirrors": [
+        ("edit_mirror", {"setting": "compression", "value": "zstd"}),
+        ("await_mirror", {}),
+        ("erase", {"message": 4}),
+        ("edit", {"setting": "retention_max_age", "value": {"days": 30}}),
+        ("edit_subjects", {}),
+        ("work", {"outcomes": ["reject", "retry"]}),
+        ("promote", {}),
+        ("await_mirror", {}),
+        ("work", {}),
+        ("lose_source", {}),
+    ],
 }
 
 
@@ -42,6 +75,15 @@ def sites(tmp_path_factory):
 @pytest.mark.parametrize("story", STORIES)
 def test_servers_agree_with_the_model(sites, story):
     play(sites, BEGINNING + STORIES[story])
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_random_steps_agree_with_the_model(sites, seed):
+    try:
+        run_seed(sites, seed, Counter(), steps=15)
+    except StepsFailed as failure:
+        print(*map(json.dumps, failure.steps), sep="\n")
+        raise failure.__cause__ from None
 
 
 def _begun(sites):
@@ -63,4 +105,4 @@ def test_comparison_notices_a_repeated_job(sites):
     wrong = deepcopy(stream)
     wrong.queues["mail"].jobs[Place(0, 2)].state = State.DONE
     with pytest.raises(AssertionError, match="finished or delayed jobs that mail gets"):
-        comparisons.check_recovery(client, wrong, wrong, 0)
+        comparisons.check_recovery(client, [wrong], 0)
