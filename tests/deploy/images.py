@@ -15,7 +15,8 @@ import tempfile
 from pathlib import Path
 
 from debian_roots import CACHE, CHECKOUT, build_mounts, debian_root, run
-from pods import until
+from pods import SECONDS
+from waiting import until
 
 DOCKERFILE = CHECKOUT / "deploy" / "container" / "Dockerfile"
 BASE = re.search(r"^ARG PYTHON=(.*)$", DOCKERFILE.read_text(), re.MULTILINE)[1]
@@ -96,7 +97,7 @@ def started(image, volumes, *arguments, environment=()):
         stack.enter_context(process).stdout.readline()
         container = Container(image, process, command, scratch / "log")
         stack.callback(container.kill)
-        until(container.is_healthy, container.log.read_text)
+        until(container.is_healthy, SECONDS, alive=container.is_running, describe=container.log.read_text)
         yield container
         container.stop()
 
@@ -111,8 +112,10 @@ class Container:
         """Run a command, as `docker exec` does."""
         return run("nsenter", "--target", self._process.pid, "--net", *self._command, *command, check=check)
 
+    def is_running(self):
+        return self._process.poll() is None
+
     def is_healthy(self):
-        assert self._process.poll() is None, self.log.read_text()
         kind, *command = self._image["Healthcheck"]["Test"]
         assert kind == "CMD"
         return self.run(*command, check=False).returncode == 0
@@ -124,7 +127,7 @@ class Container:
         assert self._process.wait() == 0, self.log.read_text()
 
     def kill(self):
-        if self._process.poll() is None:
+        if self.is_running():
             for pid in [self._process.pid, *descendants(self._process.pid)]:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

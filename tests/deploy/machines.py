@@ -13,7 +13,8 @@ import tempfile
 from pathlib import Path
 
 from debian_roots import CACHE, CHECKOUT, build_mounts, cached, debian_root, digests, run, source_files
-from pods import children, until
+from pods import SECONDS, children
+from waiting import until
 
 RELEASE = "bookworm"
 SYSTEM_PACKAGES = ("systemd", "systemd-sysv", "dbus", "python3", "procps", "ca-certificates", "curl")
@@ -125,11 +126,11 @@ def booted(name, files):
             )
 
         def init():
-            assert process.poll() is None, console.read_text()
             return next(filter(_has_booted, children(process.pid)), None)
 
         try:
-            yield Machine(root, until(init, console.read_text))
+            pid = until(init, SECONDS, alive=lambda: process.poll() is None, describe=console.read_text)
+            yield Machine(root, pid)
         finally:
             process.terminate()  # an orderly shutdown
             process.wait()

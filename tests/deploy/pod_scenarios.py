@@ -13,7 +13,8 @@ import threading
 from pathlib import Path
 
 import trustme
-from pods import PROGRAMS, Kubernetes, Volume, until
+from pods import PROGRAMS, SECONDS, Kubernetes, Volume
+from waiting import until
 
 SERVER = "logs-liftbridge"
 SMALL = {"cursors.stream.partitions": 1, "activity.stream.enabled": False}
@@ -108,7 +109,7 @@ def upgrade_with_everything_protected(cluster):
         command = ["openssl", "s_client", "-connect", f"[{address}]:9292", "-showcerts"]
         return subprocess.run(command, input=b"", capture_output=True, check=False).stdout
 
-    until(lambda: new.split(b"\n")[1] in shown(), "the renewed certificate is not used")
+    until(lambda: new.split(b"\n")[1] in shown(), SECONDS)
 
 
 def clients_outside(cluster):

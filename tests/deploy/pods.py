@@ -28,6 +28,7 @@ import urllib.request
 from pathlib import Path
 
 import yaml
+from waiting import until
 
 PROGRAMS = Path(sys.executable).parent
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "liftbridge"
@@ -72,20 +73,13 @@ def in_namespaces(*arguments):
         text=True,
         check=False,
         timeout=SCENARIO_SECONDS,
+        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])},  # the helpers of all tests
         umask=0o022,  # other users read the files that it writes
     )
 
 
 def ip(*arguments):
     subprocess.run(["ip", *map(str, arguments)], check=True, capture_output=True, text=True)
-
-
-def until(condition, what, seconds=SECONDS):
-    end = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < end, what() if callable(what) else what
-        time.sleep(0.1)
-    return found
 
 
 class Kubernetes:
@@ -193,7 +187,9 @@ class Kubernetes:
     def wait_ready(self, name=None):
         """Wait until all pods are ready, or those of one set."""
         chosen = [pod for pod in self.pods.values() if name in {None, pod.set}]
-        until(lambda: all(pod.ready() for pod in chosen), lambda: "\n".join(map(str, chosen)))
+        until(
+            lambda: all(pod.ready() for pod in chosen), SECONDS, describe=lambda: "\n".join(map(str, chosen))
+        )
 
     def _name_pods(self):
         """Write what the DNS server of Kubernetes knows. The service of clients omits pods that stop."""
@@ -326,9 +322,9 @@ class Pod:
                 stdout=log,
                 stderr=log,
             )
-        self.main = int(self._until(lambda: children(self.process.pid), "no process")[0])
+        self.main = int(self._until(lambda: children(self.process.pid))[0])
         own = os.readlink("/proc/self/ns/net")
-        self._until(lambda: os.readlink(f"/proc/{self.main}/ns/net") != own, "no network")
+        self._until(lambda: os.readlink(f"/proc/{self.main}/ns/net") != own)
         outside = f"veth{self.directory.name.rpartition('.')[2]}"
         with contextlib.suppress(subprocess.CalledProcessError):
             ip("link", "delete", outside)
@@ -342,17 +338,11 @@ class Pod:
         self.process.stdin.write(json.dumps(plan).encode())
         self.process.stdin.close()
         ready = Path(f"/proc/{self.main}/root/.ready")
-        self._until(ready.exists, "no files")
+        self._until(ready.exists)
 
-    def _until(self, condition, what):
+    def _until(self, condition):
         """Wait for a step of the container's start, unless it exits first."""
-
-        def reached():
-            found = condition()
-            assert found or self.process.poll() is None, f"the container has exited with {what}\n{self}"
-            return found
-
-        return until(reached, lambda: f"{what} in {self}")
+        return until(condition, SECONDS, alive=lambda: self.process.poll() is None, describe=self.__str__)
 
     def _keep(self):
         """Start the container again when it ends, and when it is not alive."""

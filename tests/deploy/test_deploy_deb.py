@@ -81,4 +81,4 @@ def test_the_service_starts_under_the_restrictions_of_its_unit(places):
 def test_a_service_that_exits_at_its_start_is_reported_with_its_reason():
     done = pods.in_namespaces(pods.INIT.with_name("unit_service.py"), "no address")
     assert "liftbridge: listen: " in done.stderr
-    assert "the service has exited with status" in done.stderr
+    assert "the process has exited" in done.stderr

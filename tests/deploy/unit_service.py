@@ -17,7 +17,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from pods import INIT, PROGRAMS, SYSTEM_FILES, ip, other_user, until
+from pods import INIT, PROGRAMS, SYSTEM_FILES, ip, other_user
+from waiting import until
 
 from liftbridge.client import sync
 
@@ -54,11 +55,10 @@ def use(address):
         assert client.latest("jobs", key=b"0") is None
         with client.queue("jobs", group="workers") as jobs:
             next(iter(jobs)).reject("on trial")
-            until(lambda: client.cluster.queues("jobs", "workers")[0].dead == 1, "there is no dead letter")
+            until(lambda: client.cluster.queues("jobs", "workers")[0].dead == 1, SECONDS)
 
 
-def is_ready(service, reports):
-    assert service.poll() is None, f"the service has exited with status {service.returncode}"
+def is_ready(reports):
     with contextlib.suppress(BlockingIOError):
         return b"READY=1" in reports.recv(4096).split(b"\n")
     return False
@@ -103,7 +103,7 @@ def main(listen="127.0.0.1:9292", nats="127.0.0.1"):
         try:
             service.stdin.write(json.dumps(plan).encode())
             service.stdin.close()
-            until(lambda: is_ready(service, reports), "the service does not report that it is ready")
+            until(lambda: is_ready(reports), SECONDS, alive=lambda: service.poll() is None)
             port = int(listen.rpartition(":")[2])
             hosts = ("127.0.0.1", "::1") if listen.startswith(":") else ("127.0.0.1",)
             for host in hosts:
