@@ -9,8 +9,9 @@ import grpc
 import pytest
 import released
 from calls import TIMEOUT, create, publish_many, read_all, refused
+from harness import Server
 from operating import Operator
-from queue_calls import Worker, call, wait_figures
+from queue_calls import Worker, call, fail, filled, wait_figures
 from servers import Servers, described, until
 
 from liftbridge.proto import api_pb2
@@ -118,3 +119,36 @@ def test_queues_are_refused_until_all_servers_have_them(tmp_path):
             .FetchCursor(api_pb2.FetchCursorRequest(**cursor), timeout=TIMEOUT)
         )
         assert found.offset == 7
+
+
+@pytest.mark.timeout(900)  # the released version may have to be built first
+def test_state_passes_to_this_version_and_back_until_a_new_command_is_used(tmp_path):
+    old = released.environment(released.RELEASES["0.3.0"])
+    server = Server(tmp_path / "server", CONFIG | {"queues.max.open.jobs": 100})
+    server.environment = old
+
+    def restart(environment):
+        assert server.stop() == 0
+        server.environment = environment
+        return server.start().api()
+
+    with server:
+        api = server.api()
+        stream = filled(api, 4)
+        with Worker(api, stream, 2) as worker:
+            worker.jobs(2)
+            worker.settle(reject=fail(0, reason="bad"), retry=fail(1, after_ms=3_600_000), credit=0)
+            wait_figures(api, stream, dead_letters=1)
+            worker.leave()
+        api = restart({})
+        assert [job.reason for job in call(api, "ListDeadJobs", stream=stream, group="g").jobs] == ["bad"]
+        publish_many(api, stream, [b"late"] * 200, headers={"Liftbridge-Delay": b"1h"})
+        with Worker(api, stream, lease_ms=1000, retry_delay_ms=1) as doomed:
+            doomed.tell(start=doomed.offsets(2))
+        wait_figures(api, stream, delayed=201, suspects=2, waiting=2)
+        api = restart(old)
+        wait_figures(api, stream, delayed=201, waiting=2, dead=1)
+        api = restart({})
+        assert call(api, "RetryJob", stream=stream, group="g", offset=0).before == pb.DEAD
+        with Worker(api, stream) as worker:
+            assert worker.offsets(1) == [0]
