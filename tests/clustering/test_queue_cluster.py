@@ -11,10 +11,10 @@ import released
 from calls import TIMEOUT, create, publish_many, read_all, refused
 from harness import Server
 from operating import Operator
-from queue_calls import Worker, call, fail, filled, wait_figures
+from queue_calls import Worker, call, fail, filled, operate, wait_figures
 from servers import Servers, described, until
 
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto import queue_pb2 as pb
 
 CONFIG = {"cursors.stream.partitions": 1}
@@ -122,7 +122,7 @@ def test_queues_are_refused_until_all_servers_have_them(tmp_path):
 
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
-def test_state_passes_to_this_version_and_back_until_a_new_command_is_used(tmp_path):
+def test_state_of_the_last_release_is_used_rolled_back_and_erased(tmp_path):
     old = released.environment(released.RELEASES["0.3.0"])
     server = Server(tmp_path / "server", CONFIG | {"queues.max.open.jobs": 100})
     server.environment = old
@@ -137,11 +137,15 @@ def test_state_passes_to_this_version_and_back_until_a_new_command_is_used(tmp_p
         stream = filled(api, 4)
         with Worker(api, stream, 2) as worker:
             worker.jobs(2)
-            worker.settle(reject=fail(0, reason="bad"), retry=fail(1, after_ms=3_600_000), credit=0)
+            worker.settle(
+                reject=fail(0, reason="ann-at-example"), retry=fail(1, after_ms=3_600_000), credit=0
+            )
             wait_figures(api, stream, dead_letters=1)
             worker.leave()
         api = restart({})
-        assert [job.reason for job in call(api, "ListDeadJobs", stream=stream, group="g").jobs] == ["bad"]
+        assert [job.reason for job in call(api, "ListDeadJobs", stream=stream, group="g").jobs] == [
+            "ann-at-example"
+        ]
         publish_many(api, stream, [b"late"] * 200, headers={"Liftbridge-Delay": b"1h"})
         with Worker(api, stream, lease_ms=1000, retry_delay_ms=1) as doomed:
             doomed.tell(start=doomed.offsets(2))
@@ -151,4 +155,14 @@ def test_state_passes_to_this_version_and_back_until_a_new_command_is_used(tmp_p
         api = restart({})
         assert call(api, "RetryJob", stream=stream, group="g", offset=0).before == pb.DEAD
         with Worker(api, stream) as worker:
-            assert worker.offsets(1) == [0]
+            while (offsets := worker.offsets(1)) != [0]:
+                worker.settle(done=offsets)
+        assert [each for each in read_all(api, "__cursors") if b"ann-at-example" in each.value]
+        for name in (stream, f"{stream}.dead"):
+            operate(api, "DeleteMessages", cluster_pb2.DeleteMessagesRequest(stream=name, offsets=[0]))
+        until(
+            lambda: not any(
+                b"ann-at-example" in each.read_bytes() for each in tmp_path.rglob("*") if each.is_file()
+            )
+        )
+        wait_figures(restart({}), stream, delayed=201, dead=0)

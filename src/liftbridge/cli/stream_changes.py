@@ -21,6 +21,7 @@ from liftbridge.cli.stream_settings import (
     shown_settings,
 )
 from liftbridge.cli.values import argument, stop_position, subject_list
+from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 
 _NAMES = [name.replace("_", "-") for name in EDITABLE]
 
@@ -63,6 +64,12 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: Output) -
     )
     if "retention_max_age" in {*changes, *reset} and settings.retention_max_age:
         await _note_delayed_jobs(client, output, options.name, settings.retention_max_age)
+    if options.name.endswith(DEAD_LETTER_SUFFIX) and any(
+        changes[name] for name in changes if name.startswith("retention_")
+    ):
+        output.note(
+            "dead letters that this limit removes before their jobs can no longer be listed or retried"
+        )
     subjects = {"added_subjects": added, "removed_subjects": removed} if added or removed else {}
     if output.as_json:
         output.document({"stream": options.name, "settings": settings_document(settings), **subjects})

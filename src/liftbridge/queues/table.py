@@ -41,10 +41,9 @@ class QueueTable:
     def apply(self, records: Iterable[Record]) -> None:
         """Note records that are in the log."""
         for key, value in records:
-            _, stream, partition, rest = key.decode().split(",", 3)
-            group, _, part = rest.rpartition(",")
+            stream, partition, group, part = split_key(key)
             partitions = self._streams.setdefault(stream, {})
-            groups = partitions.setdefault(int(partition), {})
+            groups = partitions.setdefault(partition, {})
             parts = groups.setdefault(group, {})
             if value:
                 parts[part] = value
@@ -53,9 +52,14 @@ class QueueTable:
             if not parts:
                 del groups[group]
             if not groups:
-                del partitions[int(partition)]
+                del partitions[partition]
             if not partitions:
                 del self._streams[stream]
+
+    def value(self, key: bytes) -> bytes:
+        """Return the current value of a key; empty if it has none."""
+        stream, partition, group, part = split_key(key)
+        return self._parts(pb.Name(stream=stream, partition=partition, group=group)).get(part, b"")
 
     def fences(self, stream: str = "") -> Iterator[pb.Fence]:
         """Yield the fences of the queues of a stream, or of all."""
@@ -133,6 +137,13 @@ class QueueTable:
 
     def _parts(self, name: pb.Name) -> dict[str, bytes]:
         return self._streams.get(name.stream, {}).get(name.partition, {}).get(name.group, {})
+
+
+def split_key(key: bytes) -> tuple[str, int, str, str]:
+    """Return the stream, the partition, the group and the part that the key of a record names."""
+    _, stream, partition, rest = key.decode().split(",", 3)
+    group, _, part = rest.rpartition(",")
+    return stream, int(partition), group, part
 
 
 def _key(name: pb.Name, part: str) -> bytes:

@@ -9,6 +9,8 @@ Tests: tests/server/test_server_lifecycle.py, tests/server/test_every_rpc.py.
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from liftbridge.broker.api.client_servicer import ApiServicer
@@ -136,7 +138,7 @@ class Api(Part):
             self.tasks.start_soon(activity.run)
         authorizer = self._parts[Access].authorizer
         self._clients = ApiServicer(self._parts, cursors, self._groups, group_starts, self._subscriptions)
-        self._queues = Queues(self._parts, self.tasks)
+        self._queues = Queues(self._parts, self.tasks, partial(self._erasing.copy_erasures, only_stored=True))
         workers = QueueServicer(self._queues, authorizer, self._parts[Quotas])
         stores = ClusterStores(state, cursors, listing, missing_cursors, self._queues.store, self._erasing)
         self._parts[Mirrors].use_stores(stores)

@@ -25,7 +25,7 @@ from liftbridge.broker.queues.isolation_polls import IsolationPolls
 from liftbridge.broker.queues.leaders import Leaders, deposed
 from liftbridge.broker.queues.loading import Loads
 from liftbridge.broker.queues.running import RunningQueue, Services, now
-from liftbridge.broker.queues.store import QueueStore
+from liftbridge.broker.queues.store import Erase, QueueStore
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.exposition import Families
 from liftbridge.metadata.brokers import BrokerState
@@ -33,6 +33,7 @@ from liftbridge.metadata.errors import MetadataError, invalid
 from liftbridge.metadata.features import QUEUES_LEVEL
 from liftbridge.metadata.model import is_unfinished
 from liftbridge.metadata.operations import DeleteStream
+from liftbridge.metadata.stream_operations import EraseMessages
 from liftbridge.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
 from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import queue_pb2
@@ -58,9 +59,9 @@ logger = logging.getLogger("liftbridge.queues")
 class Queues:
     """See the module. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, parts: Parts, tasks: trio.Nursery) -> None:
+    def __init__(self, parts: Parts, tasks: trio.Nursery, erase: Erase) -> None:
         self.leaders = Leaders(parts)
-        self.store = QueueStore(self.leaders, tasks)
+        self.store = QueueStore(self.leaders, tasks, erase)
         self.max_open = parts.config.queues.max_open_jobs
         self.dead_letters = DeadLetters(parts.config, self.leaders)
         polls = IsolationPolls(self.leaders, self._reserve_workers)
@@ -186,10 +187,14 @@ class Queues:
             queue.end(_stopping())
 
     def _note(self, _index: int, operation: object, _outcome: object) -> None:
-        if self._stopping or not isinstance(operation, DeleteStream):
+        if self._stopping or CURSORS_STREAM not in self.leaders.state.streams:
             return
-        if CURSORS_STREAM in self.leaders.state.streams:
+        if isinstance(operation, DeleteStream):
             self._tasks.start_soon(self._remove_deleted, operation.name)
+        elif isinstance(operation, EraseMessages) and operation.name != CURSORS_STREAM:
+            number = self.store.partition_of(operation.name)
+            if self.store.cursors().partitions[number].leader == self.leaders.controller.broker:
+                self._tasks.start_soon(self.store.erase_old_reasons, number)
 
     async def _remove_deleted(self, stream: str) -> None:
         """A list removes the queues of deleted streams. If this one fails, a later one does it."""

@@ -9,10 +9,11 @@ Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.p
 
 from __future__ import annotations
 
+import logging
 import time
 import uuid
 import zlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import trio
@@ -23,20 +24,29 @@ from liftbridge.broker.partitions.leading import Leading
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import ASK_SECONDS, Leaders, append, committed, scan
 from liftbridge.broker.queues.loading import Loads
+from liftbridge.broker.queues.old_reasons import OldReasons
 from liftbridge.log import BatchBuilder
+from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.model import Stream
 from liftbridge.metadata.validation import CURSORS_STREAM
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.queues.table import Answer, QueueTable, Record, Request
-from liftbridge.rpc import StatusCode, rpc_error
+from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 
 STORE = "queues.store"
+
+Erase = Callable[[Stream, int, Sequence[int]], Awaitable[None]]
+"""Erases offsets of a partition, unless they are erased already."""
+
+logger = logging.getLogger("liftbridge.queues")
 
 
 class QueueStore:
     """See the module. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, leaders: Leaders, tasks: trio.Nursery) -> None:
+    def __init__(self, leaders: Leaders, tasks: trio.Nursery, erase: Erase) -> None:
+        self._tasks, self._erase = tasks, erase
+        self._old_reasons: dict[int, OldReasons] = {}
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
         self._tables: dict[int, tuple[Leading, QueueTable]] = {}
@@ -65,6 +75,15 @@ class QueueStore:
         request = Request(kind=Request.LIST, cursors_partition=number)
         request.fence.name.stream = stream
         return (await self._leaders.ask((CURSORS_STREAM, number), STORE, request, Answer, seconds)).names
+
+    async def erase_old_reasons(self, number: int) -> None:
+        """Erase what version 0.3 has stored about erased jobs, in a partition that this server leads."""
+        try:
+            table = await self._table(*await self._leaders.leading(CURSORS_STREAM, number))
+            if offsets := self._old_reasons[number].of_erased_jobs(self._leaders.state, table):
+                await self._erase(self.cursors(), number, offsets)
+        except (RpcFailedError, MetadataError) as error:  # the next load or erasure tries again
+            logger.info("%s/%d was not checked for reasons of erased jobs: %s", CURSORS_STREAM, number, error)
 
     async def _answer(self, request: Request) -> Answer:
         partition, leading = await self._leaders.leading(CURSORS_STREAM, request.cursors_partition)
@@ -101,8 +120,12 @@ class QueueStore:
         return self._tables[number][1]
 
     async def _load(self, partition: Partition, leading: Leading) -> None:
-        table, end = QueueTable(), await committed(partition, leading)
+        table, reasons, end = QueueTable(), OldReasons(), await committed(partition, leading)
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
+            reasons.note(message)
         await committed(partition, leading)  # only a leader knows that its log has not changed meanwhile
         self._tables[partition.model.id] = leading, table
+        self._old_reasons[partition.model.id] = reasons
+        if reasons.of_erased_jobs(self._leaders.state, table):
+            self._tasks.start_soon(self.erase_old_reasons, partition.model.id)

@@ -1,0 +1,51 @@
+"""Erases the failure reasons that version 0.3 stored in `__cursors`, when their jobs are erased.
+
+That version put the reason of a dying job into a page of the queue's state, and reasons often quote the job.
+Compaction removes such a record at no particular time. The leader of the cursors finds these records when it
+loads the state, and checks them against the erasures then and after each further one.
+
+Invariant: a record that is the current value of its key is never erased.
+
+Tests: tests/clustering/test_queue_cluster.py.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from liftbridge.metadata.state import ClusterState
+from liftbridge.proto import api_pb2
+from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.queues.stored import PAGE, UNKNOWN_REASON
+from liftbridge.queues.table import QueueTable, split_key
+
+
+class OldReasons:
+    """The records with reasons in one partition of the cursors."""
+
+    def __init__(self) -> None:
+        # By stream and partition, then by the offset of the job: the offsets and the keys of the records.
+        self._records: defaultdict[tuple[str, int], dict[int, list[tuple[int, bytes]]]] = defaultdict(dict)
+
+    def note(self, record: api_pb2.Message) -> None:
+        """Remember a record if it has reasons."""
+        stream, partition, _, part = split_key(record.key)
+        for dying in pb.Page.FromString(record.value).dying if part.startswith(PAGE) else ():
+            if dying.reason != UNKNOWN_REASON:
+                self._records[stream, partition].setdefault(dying.offset, []).append(
+                    (record.offset, record.key)
+                )
+
+    def of_erased_jobs(self, state: ClusterState, table: QueueTable) -> list[int]:
+        """Return the offsets of the records to erase."""
+        found = set()
+        for (name, number), jobs in self._records.items():
+            stream = state.streams.get(name)
+            if stream is None or number >= len(stream.partitions):
+                continue
+            for job in jobs.keys() & stream.partitions[number].erasures.offsets:
+                for offset, key in jobs[job]:
+                    current = pb.Page.FromString(table.value(key)).dying
+                    if not any(each.offset == job and each.reason != UNKNOWN_REASON for each in current):
+                        found.add(offset)
+        return sorted(found)
