@@ -118,6 +118,8 @@ RETENTION = _area(
         "Retention by age / messages / bytes",
         "1.0",
         "small segments: the oldest offset rises",
+        "",
+        "a limit by messages or bytes also shortens segments, and applies as soon as one is full",
     ),
     ("Segment size and age", "1.0", "files appear in the directory of the partition"),
     ("Cleaner interval", "1.0", "a short interval deletes soon, a long one later"),
