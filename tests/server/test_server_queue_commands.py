@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import grpc
 import pytest
 from calls import TIMEOUT, create, publish, publish_many, read_all, refused, until
 from harness import Server
+from mirroring import write_sources
 from queue_calls import Worker, call, fail, figures, filled, operate, purge_stream, wait_figures
 
+from liftbridge.client import sync
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto import queue_pb2 as pb
 
@@ -168,3 +172,33 @@ def test_pause_outlasts_a_kill_and_covers_added_partitions(tmp_path):
             assert (first.offsets(1), added.offsets(1)) == ([3], [0])
         api.PauseStream(api_pb2.PauseStreamRequest(name=stream), timeout=TIMEOUT)
         assert dead(api, stream) == [0]
+
+
+def test_promoted_mirror_has_the_pause_the_delayed_jobs_and_the_dead_ones(server, api, tmp_path):
+    stream = filled(api, 2)
+    publish_many(api, stream, [b"late"] * 300, headers=HOUR)
+    with Worker(api, stream) as worker:
+        worker.settle(reject=fail(*worker.offsets(2)))
+        wait_figures(api, stream, delayed=300)
+        ask(api, "DropJob", stream, offset=0)
+        ask(api, "SetQueuePaused", stream, paused=True)
+        worker.leave()
+    sources = write_sources(tmp_path / "sources.yaml", eu={"servers": [server.address]})
+    with (
+        Server(tmp_path / "target", CONFIG | sources | {"clustering.namespace": "us"}) as target,
+        sync.connect(target.address) as client,
+    ):
+        copy = target.api()
+        client.cluster.create_mirror(stream, "eu")
+        until(lambda: client.cluster.queues(stream))
+        wait_figures(copy, stream, delayed=300, dead=1, paused=True)
+        with refused(Code.FAILED_PRECONDITION, "this queue follows its source"):
+            ask(copy, "SeekQueue", stream, earliest=True, dry_run=True)
+        client.cluster.promote(stream, catch_up=timedelta(minutes=1))
+        with Worker(copy, stream) as worker:
+            assert dead(copy, stream) == [1]
+            assert ask(copy, "RetryJob", stream, offset=200).before == pb.DELAYED
+            assert worker.has_no_jobs()
+            ask(copy, "SetQueuePaused", stream, paused=False)
+            assert worker.offsets(1) == [200]
+        wait_figures(copy, stream, delayed=299, removed=0)

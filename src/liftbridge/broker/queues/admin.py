@@ -252,10 +252,16 @@ class QueueAdmin:
             return await self._list_dead(name, pb.ListDeadJobsRequest.FromString(request.request))
         if kind not in PartitionRequest.Kind.values():
             raise rpc_error(StatusCode.UNIMPLEMENTED, f"this server does not know request {kind} for queues")
-        queue = await self._queues.get(
-            (name.stream, name.partition, name.group), create=kind not in _NEED_NO_STATE
-        )
-        if queue is None:
+        key = name.stream, name.partition, name.group
+        if kind in _NEW_FORMATS and self._leaders.state.stream(name.stream).mirror is not None:
+            # Loading the copied queue would stop its updates from the source.
+            if (queue := await self._queues.get(key, create=False)) is None:
+                text = (
+                    f"stream {name.stream!r} is a mirror, and this queue follows its source; change it "
+                    "there, or run `liftbridge mirror promote` first"
+                )
+                raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+        elif (queue := await self._queues.get(key, create=kind not in _NEED_NO_STATE)) is None:
             return Changed()
         if kind == PartitionRequest.RETRY:
             return await queue.dead_jobs.retry_all()
