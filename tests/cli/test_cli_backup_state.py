@@ -299,13 +299,21 @@ def test_erasure_names_the_remaining_copies(shared, client):
     assert again["dead_letters"] == []
 
 
-def test_login_for_one_stream_is_told_that_it_lacks_the_dead_letters(tmp_path, file):
+def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file):
     files = Files(tmp_path / "files")
     everywhere = ("FetchMetadata", "Status", "DescribeStreams", "ExportStream", "DescribeQueues")
     on_stream = ("CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor")
     files.write_policy(
-        *(f"p, ann, *, {each}" for each in everywhere), *(f"p, ann, s, {each}" for each in on_stream)
+        *(f"p, ann, *, {each}" for each in everywhere),
+        *(f"p, ann, s, {each}" for each in on_stream),
+        *(f"p, bob, *, {each}" for each in ("FetchMetadata", "BeginRestore", "RestoreMessages")),
+        *(
+            f"p, bob, {name}, {each}"
+            for name in ("copy", "copy.dead")
+            for each in ("Subscribe", "SetStreamReadonly")
+        ),
     )
+    restorer = files.add_token("bob")
     token, tls = files.add_token("ann"), sync.tls_context(ca=files.directory / "ca.pem")
     config = CONFIG | files.config(tls_client_auth_enabled=False, tls_client_authz_tokens=str(files.tokens))
     with Server(tmp_path / "server", config) as server:
@@ -318,6 +326,8 @@ def test_login_for_one_stream_is_told_that_it_lacks_the_dead_letters(tmp_path, f
         assert "allow this login Subscribe" in cli(server, "backup", "s", "-o", file, **login).err
         said = cli(server, "restore", file, "--dry-run", **login).err
         assert ("lacks the dead letters" in said, "BeginRestore" in said) == (True, True)
+        restoring = {**login, "LIFTBRIDGE_CLIENT_TOKEN": restorer}
+        assert "5 messages of 2 streams" in cli(server, "restore", file, "--as", "copy", **restoring).out
 
 
 def test_backups_pass_between_this_version_and_the_previous_one(shared, client, tmp_path, file):

@@ -355,7 +355,10 @@ class Restore(DryRun):
 
     async def _warn_of_retention(self, name: str) -> None:
         """Report messages that will soon be removed for their age."""
-        found = (await self._client.cluster.streams([name])).get(name)
+        try:
+            found = (await self._client.cluster.streams([name])).get(name)
+        except lc.PermissionDeniedError:
+            return  # a restore does not need DescribeStreams
         age = None if found is None or found.settings is None else found.settings.retention_max_age
         if found is None or not age:
             return

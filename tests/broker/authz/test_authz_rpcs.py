@@ -187,8 +187,11 @@ async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
     message = SimpleNamespace(
         stream="*", add_subjects=[], source="*", subject="", resume=False, has_cursors=False
     )
-    second = {"CreateMirror": "CreateStream", "PlanRestore": "SetStreamReadonly"}.get(rpc)
-    also = [f"p, joe, *, {second}"] if second else []
+    more = {
+        "CreateMirror": ["CreateStream"],
+        "PlanRestore": ["RestoreMessages", "Subscribe", "SetStreamReadonly"],
+    }
+    also = [f"p, joe, *, {action}" for action in more.get(rpc, ())]
     allowing = authorizer(tmp_path, f"p, joe, *, {method}", *also)
     assert allowing.admit(context, message, lambda status: None) is None
     others = [*also, *(f"p, joe, *, {other}" for other in CLUSTER_RPCS if other != method)]

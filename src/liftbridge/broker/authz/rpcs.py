@@ -165,6 +165,8 @@ CLUSTER_RPCS["ExplainMessage"] = Rpc(
 CLUSTER_RPCS["PlanRestore"] = Rpc(
     (
         Check("BeginRestore", resource="*"),
+        Check("RestoreMessages", resource="*"),
+        Check("Subscribe", field="stream"),
         Check("SetStreamReadonly", field="stream"),
         Check("SetCursor", field="stream", only_with="has_cursors"),
     )
