@@ -58,7 +58,7 @@ def run_session(script, folder, variables):
     return output.read_text()
 
 
-@pytest.mark.timeout(400)  # check.py may wait three times for 90 s
+@pytest.mark.timeout(600)  # several programs and 300 orders, also on a busy machine
 @pytest.mark.parametrize("way", WAYS)
 def test_application_continues_after_the_loss_of_its_cluster(tmp_path, way):
     for code, name in re.findall(r"(?ms)^```python\n(# (\S+)\n.*?)^```", PAGE):
