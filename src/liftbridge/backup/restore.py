@@ -249,16 +249,11 @@ class Restore(DryRun):
 
     def _final_state(self, stream: RestoredStream) -> list[State]:
         """Return the state, limited to the partitions that end earlier than their originals."""
-        ends = dict(stream.selection.cuts)
-        items = limited(stream.plan.source.items, ends)
-        # A cursor may be any number, and stays as it is otherwise. The rest has to refer to existing offsets.
-        ends = {
-            number: stream.partitions[number].next_offset or 0
-            for number in range(stream.plan.definition.partitions)
-        }
-        return [each for each in items if each.HasField("cursor")] + limited(
-            (each for each in items if not each.HasField("cursor")), ends
-        )
+        items, numbers = stream.plan.source.items, range(stream.plan.definition.partitions)
+        ends = {number: stream.partitions[number].next_offset or 0 for number in numbers}
+        # A cursor may be any number, so only a cut moves it. All other state refers to existing offsets.
+        cursors = limited((each for each in items if each.HasField("cursor")), stream.selection.cuts)
+        return cursors + limited((each for each in items if not each.HasField("cursor")), ends)
 
     async def _import_state(self, stream: RestoredStream, items: Iterable[State]) -> None:
         """Bring the state of a stream to `items`."""
@@ -268,7 +263,8 @@ class Restore(DryRun):
         if not self.plan.stores_state:
             await self._set_cursors(stream, [each for each in new if each.HasField("cursor")])
             return
-        for batch in in_batches(new, min(PAGE_BYTES, (self.plan.max_request_bytes or 0) // 2) // 4):
+        # Each cursor of a request is a write of its own, so requests stay well below the limit.
+        for batch in in_batches(new, min(PAGE_BYTES, self.plan.max_request_bytes or PAGE_BYTES) // 8):
             await self._client.cluster.restore_state(
                 stream.name,
                 [each.SerializeToString() for each in batch],

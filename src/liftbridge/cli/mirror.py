@@ -188,6 +188,11 @@ async def _promote(options: argparse.Namespace, client: lc.Client, output: Outpu
         first = (await client.cluster.contents([options.name])).get((options.name, 0))
         if first is not None and first.problem is not None:
             output.note(f"mirror {plain(options.name)} has a problem: {plain(first.problem.reason)}")
+        if first is not None and first.mirror_state_time == 0:
+            output.note(
+                f"mirror {plain(options.name)} has no consumer state yet; unless its source provides it now, "
+                "groups have no position and queues begin again"
+            )
     promotion = await client.cluster.promote(options.name, catch_up=options.catch_up)
     for warning in promotion.warnings:
         output.note(warning)
