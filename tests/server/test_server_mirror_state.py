@@ -13,6 +13,7 @@ from calls import fresh, until
 from harness import Server
 from mirroring import column, content, problem, wait_copied, write_sources
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
+from secured import Files
 from servers import described
 
 from liftbridge.client import sync
@@ -265,6 +266,34 @@ def test_paused_source_stays_paused(tmp_path):
         pair.source.start()
         assert pair.here.cluster.promote(name, catch_up=MINUTE).partitions[0].last_offset == 2
         assert described(pair.source.api(), name).pauseTimestamps == paused
+
+
+def test_login_without_rights_on_dead_letters_can_catch_up_and_gets_a_warning(tmp_path):
+    files = Files(tmp_path / "files")
+    actions = ("CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor")
+    files.write_policy(
+        *(f"p, app, jobs, {action}" for action in actions),
+        *(f"p, app, *, {action}" for action in ("FetchMetadata", "DescribeQueues", "ExportStream")),
+    )
+    (tmp_path / "token").write_text(token := files.add_token("app"))
+    config = files.config(tls_client_auth_enabled=False, tls_client_authz_tokens=str(files.tokens))
+    with Server(tmp_path / "source", config | CURSORS) as source:
+        entry = {"servers": [source.address], "tls.ca": "files/ca.pem", "token.file": "token"}
+        with (
+            Server(
+                tmp_path / "target", write_sources(tmp_path / "sources.yaml", eu=entry) | CURSORS
+            ) as target,
+            sync.connect(
+                source.address, tls=sync.tls_context(ca=files.directory / "ca.pem"), token=token
+            ) as there,
+            sync.connect(target.address) as here,
+        ):
+            with_jobs_in_each_state(there, name="jobs")
+            here.cluster.create_mirror("jobs", "eu")
+            promotion = here.cluster.promote("jobs", catch_up=MINUTE)
+    assert promotion.partitions[0].last_offset == 4
+    assert any("may not read jobs.dead" in each for each in promotion.warnings)
+    assert any("needs Subscribe on that stream" in each for each in promotion.warnings)
 
 
 def test_what_cannot_be_copied_is_reported_before_the_mirror_exists(tmp_path):

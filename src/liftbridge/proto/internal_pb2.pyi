@@ -749,7 +749,7 @@ class PromoteMirror(_message.Message):
 class MirrorEnds(_message.Message):
     __slots__ = ("ends",)
     class End(_message.Message):
-        __slots__ = ("partition", "leader_epoch", "next_offset", "committed", "source_end", "complete_ns", "state_ns")
+        __slots__ = ("partition", "leader_epoch", "next_offset", "committed", "source_end", "complete_ns", "state_ns", "refused")
         PARTITION_FIELD_NUMBER: _ClassVar[int]
         LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
         NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -757,6 +757,7 @@ class MirrorEnds(_message.Message):
         SOURCE_END_FIELD_NUMBER: _ClassVar[int]
         COMPLETE_NS_FIELD_NUMBER: _ClassVar[int]
         STATE_NS_FIELD_NUMBER: _ClassVar[int]
+        REFUSED_FIELD_NUMBER: _ClassVar[int]
         partition: int
         leader_epoch: int
         next_offset: int
@@ -764,7 +765,8 @@ class MirrorEnds(_message.Message):
         source_end: int
         complete_ns: int
         state_ns: int
-        def __init__(self, partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: _Optional[int] = ..., source_end: _Optional[int] = ..., complete_ns: _Optional[int] = ..., state_ns: _Optional[int] = ...) -> None: ...
+        refused: bool
+        def __init__(self, partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., next_offset: _Optional[int] = ..., committed: _Optional[int] = ..., source_end: _Optional[int] = ..., complete_ns: _Optional[int] = ..., state_ns: _Optional[int] = ..., refused: bool = ...) -> None: ...
     ENDS_FIELD_NUMBER: _ClassVar[int]
     ends: _containers.RepeatedCompositeFieldContainer[MirrorEnds.End]
     def __init__(self, ends: _Optional[_Iterable[_Union[MirrorEnds.End, _Mapping]]] = ...) -> None: ...

@@ -77,7 +77,7 @@ class Creation:
 
     def __init__(self, config: Config, controller: Controller, streams: Streams, sources: Sources) -> None:
         self._config, self._controller, self._sources = config, controller, sources
-        self.streams = streams
+        self._streams = streams
 
     async def create(
         self, request: cluster_pb2.CreateMirrorRequest, overrides: StreamSettings
@@ -274,7 +274,7 @@ class Creation:
             _logger.info("mirror %s has %d partitions, like its source", mirror.name, count)
 
     def _check_room(self, partitions: int) -> None:
-        if lack := self.streams.lack_of_room(partitions):
+        if lack := self._streams.lack_of_room(partitions):
             raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, lack)
 
 

@@ -14,6 +14,7 @@ import trio
 
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import State
 from liftbridge.broker.parts import Parts
@@ -73,6 +74,7 @@ class Ends:
                 continue
             progress = None if partition.leading is None else partition.leading.mirror
             if progress is not None and not (stopped and self._is_copied((stream_id, number))):
+                problem = partition.problem
                 answer.ends.add(
                     partition=number,
                     leader_epoch=partition.model.leader_epoch,
@@ -81,5 +83,6 @@ class Ends:
                     source_end=progress.source_end,
                     complete_ns=progress.complete_ns,
                     state_ns=progress.state_ns,
+                    refused=problem is not None and problem.cause is Cause.MIRROR_REFUSED,
                 )
         return answer.SerializeToString()

@@ -201,16 +201,15 @@ class Follower:
         return replace(followed, subjects=subjects, all_state=description.has_all_state)
 
     async def _wait_for_letters(self, dead: Stream, end: int) -> None:
+        advice = f"see `liftbridge stream info {dead.name}`; the login needs Subscribe on that stream too"
+        reason = f"its queues refer to dead letters that mirror {dead.name} does not have yet"
         with trio.move_on_after(LETTERS_TIMEOUT):
-            while (await self._services.ends.of(dead)).get(0, End()).committed < end:  # noqa: ASYNC110
+            while (found := (await self._services.ends.of(dead)).get(0, End())).committed < end:
+                if found.refused:
+                    raise _lasting(reason, advice)
                 await trio.sleep(LETTERS_POLL_INTERVAL)
             return
-        partition = self._services.creation.streams.partition(dead.name, 0)
-        problem = None if partition is None else partition.problem
-        reason = f"its queues refer to dead letters that mirror {dead.name} does not have yet"
-        advice = f"see `liftbridge stream info {dead.name}`; the login needs Subscribe on that stream too"
-        is_refused = problem is not None and problem.cause is Cause.MIRROR_REFUSED
-        raise _lasting(reason, advice) if is_refused else _stale(reason, advice)
+        raise _stale(reason, advice)
 
     async def _import(
         self, stores: StateStores, exported: ExportedStream, ends: Mapping[int, End], *, with_letters: bool

@@ -115,13 +115,18 @@ class Promotion:
             stream, goals, catch_up_seconds if goals else LEADERS_TIMEOUT, _STILL_COPIES
         )
         result = await self._copy_state(stream, deadline if goals else None)
+        warnings = [result.problem] if result.lasting else []
         if (dead := self._dead_letters(stream)) is not None and not mirror_of(dead).stopped:
-            seconds, goals = max(LEADERS_TIMEOUT, deadline - trio.current_time()), {}
+            seconds = max(LEADERS_TIMEOUT, deadline - trio.current_time())
             is_in_source = (mirror_of(self._current(stream)).followed or Followed()).dead_letters
-            if catch_up_seconds > 0 and is_in_source and not result.problem:
-                goals = await self._source_ends(dead)
-            await self._wait_for_ends(dead, goals, seconds, _STILL_COPIES)
-        return [result.problem] if result.lasting else []
+            goals = await self._source_ends(dead) if goals and is_in_source else {}
+            # The login may be one that an older version has used, without rights on the dead letters.
+            ends = await self._wait_for_ends(dead, goals, seconds, _STILL_COPIES, unless_refused=True)
+            if any(end.refused for end in ends.values()):
+                warnings.append(
+                    f"the login may not read {dead.name} in the source, so dead letters are missing"
+                )
+        return warnings
 
     async def _copy_state(self, stream: Stream, deadline: float | None) -> internal_pb2.MirrorStateResult:
         """Have the consumer state copied now. With a deadline, that has to succeed unless it never can."""
@@ -209,10 +214,17 @@ class Promotion:
             raise MetadataError(MetadataCode.FAILED_PRECONDITION, text) from error
 
     async def _wait_for_ends(
-        self, stream: Stream, goals: Mapping[int, int], seconds: float, outcome: str
+        self,
+        stream: Stream,
+        goals: Mapping[int, int],
+        seconds: float,
+        outcome: str,
+        *,
+        unless_refused: bool = False,
     ) -> dict[int, End]:
         """Return the answers of all leaders, when they have committed up to `goals`. In a stopped mirror,
-        they have to commit everything. An error says that the stream has this `outcome`."""
+        they have to commit everything. An error says that the stream has this `outcome`. With
+        `unless_refused`, the goals do not apply to a mirror that its source refuses."""
         until = trio.current_time() + seconds
         while True:
             stream = self._current(stream)
@@ -220,7 +232,8 @@ class Promotion:
                 return {}
             await self._resume(stream)
             ends = await self._ends.of(stream)
-            hindrance = _hindrance(stream, ends, goals)
+            is_excused = unless_refused and any(end.refused for end in ends.values())
+            hindrance = _hindrance(stream, ends, {} if is_excused else goals)
             if not hindrance:
                 return ends
             if trio.current_time() >= until:
