@@ -33,6 +33,11 @@ STORIES = {
         ("work", {"outcomes": ["retry"]}),
         ("retention", {"keep": 2}),
     ],
+    "erasing a dropped job": [
+        ("publish", {"messages": [{}, {}]}),
+        ("drop_job", {"job": -1}),
+        ("erase", {"message": -1}),
+    ],
     "backups": [
         ("backup", {"s3": True}),
         ("erase", {"message": 0}),

@@ -175,6 +175,16 @@ def test_promotion_copies_the_last_state_and_the_first_dead_letter(pair):
     assert pair.values(f"{name}.dead") == [b"1", b"2"]
 
 
+@pytest.mark.parametrize("side", ["there", "here"])
+def test_promoted_dead_letters_have_a_retention_that_was_just_raised(pair, side):
+    name = with_jobs_in_each_state(pair.there)
+    pair.mirror(name)
+    pair.wait_state(name)
+    getattr(pair, side).cluster.edit_stream(name, retention_max_age=timedelta(days=200))
+    pair.here.cluster.promote(name, catch_up=MINUTE)
+    assert pair.settings(f"{name}.dead").retention_max_age == timedelta(days=200)
+
+
 def test_own_consumers_of_a_mirror_keep_their_state_and_deleted_ones_vanish(pair):
     name = filled(pair.there, 5)
     for cursor in ("own", "copied", "__group:gone"):

@@ -118,7 +118,7 @@ async def extend_retention(config: Config, controller: Controller, name: str, *,
 
     def extension(state: ClusterState) -> EditStream | None:
         of, dead = state.streams.get(name), state.streams.get(name + DEAD_LETTER_SUFFIX)
-        if of is None or dead is None or dead.mirror is not None or is_unfinished(dead):
+        if of is None or dead is None or is_unfinished(dead) or (dead.mirror is not None and not edited):
             return None
         needed = _longer_retention(config, of, dead)
         if not edited:

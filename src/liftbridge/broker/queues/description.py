@@ -61,10 +61,12 @@ async def describe(state: QueueState, partition: Partition, limit: str = "") -> 
     }
     due = len(jobs.ready) + len(jobs.suspects) + len(jobs.deferred) + sum(overdue.values())
     held = [offsets for worker in workers for offsets in (worker.reserve, worker.started) if offsets]
+    # These are among the unread messages, and are counted elsewhere or not at all.
+    ahead = sum(offset >= unread for offset in state.ahead.difference(partition.model.erasures.offsets))
     described = pb.QueuePartition(
         partition=partition.model.id,
         leader=partition.model.leader,
-        waiting=due + sum(len(worker.reserve) for worker in workers) - len(state.ahead),
+        waiting=due + sum(len(worker.reserve) for worker in workers) - ahead,
         in_progress=sum(len(worker.started) for worker in workers),
         delayed=len(jobs.delayed) + state.spans.count - sum(overdue.values()),
         paused=state.paused,
