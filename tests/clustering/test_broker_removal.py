@@ -9,15 +9,15 @@ import pytest
 from calls import create, publish_many, refused
 from operating import Operator
 from publishers import Publishers, all_stored_once
-from servers import Servers, described, metadata, until, values
+from servers import NO_FAILOVER, Servers, described, metadata, until, values
 
 from liftbridge.proto import api_pb2, cluster_pb2
 
 
 @pytest.fixture
-def four(tmp_path):
-    """Four servers."""
-    with Servers(tmp_path, 4) as servers:
+def four(request, tmp_path):
+    """Four servers, with the configuration that the test gives as a parameter."""
+    with Servers(tmp_path, 4, getattr(request, "param", {})) as servers:
         yield servers
 
 
@@ -25,6 +25,7 @@ def votes(operator: Operator) -> set[str]:
     return {broker.id for broker in operator.Status().brokers if broker.votes}
 
 
+@pytest.mark.parametrize("four", [NO_FAILOVER], indirect=True, ids=["no failover"])
 @pytest.mark.parametrize("deciding", [False, True])
 def test_server_is_removed_without_client_errors(four, deciding):
     """It exits when the others no longer need its vote, even if it is the controller."""

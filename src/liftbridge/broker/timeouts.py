@@ -41,6 +41,21 @@ class Timeouts:
         return self.session / 3
 
     @property
+    def handover_response(self) -> float:
+        """How long a new leader waits for each answer of its predecessor, which holds messages for it."""
+        return self.session / 3
+
+    @property
+    def handover_start(self) -> float:
+        """How long the old leader waits for its successor to start, before it unblocks the publishers."""
+        return self.session * 2 / 3
+
+    @property
+    def handover_expiry(self) -> float:
+        """How long the old leader holds messages. Its successor may have to open many logs before it asks."""
+        return self.session * 10 / 3
+
+    @property
     def link_silence(self) -> float:
         """A link to another server is closed after this time without a message."""
         return self.session / 2

@@ -17,6 +17,7 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.replication import held_messages as succession
 from liftbridge.broker.replication.held_messages import JOIN, TAKE, HeldMessages
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.metadata.operation_format import OperationError
 from liftbridge.nats.asyncio_bridge import BRIDGE
 from liftbridge.nats.connection import NatsConnection
@@ -30,7 +31,9 @@ class Broker:
 
     def __init__(self, controller, connection):
         self.connection = connection
-        self.succession = HeldMessages(controller, connection, connection, self._ask, lambda _: True)
+        self.succession = HeldMessages(
+            controller, connection, connection, self._ask, lambda _: True, Timeouts(60)
+        )
         self.other = None
 
     async def _ask(self, broker, kind, payload):
@@ -136,9 +139,9 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
         assert found == {0: [10], 1: [11], 2: [12], 3: [13]}
 
 
-async def test_unrequested_messages_are_dropped(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(succession, "KEPT_SECONDS", 0.05)
+async def test_unrequested_messages_are_dropped(tmp_path, caplog):
     async with two(tmp_path) as (old, new):
+        old.succession.timeouts = Timeouts(session=0.015)
         sink, sid = await old.subscribe("orders", "g")
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()

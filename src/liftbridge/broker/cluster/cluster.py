@@ -94,6 +94,7 @@ class Cluster:
         peers: the connections to other servers. Its gRPC service has to be available from the start.
         answers: the handlers of requests from other brokers, by kind. Other parts of the server add theirs.
         lease: how long this broker may lead partitions without asking the controller.
+        timeouts: those that follow from the session timeout.
         refill: why the replicas here lacked something when this server started. Empty if they did not.
         internal_factors: the replication factor of each internal stream by name.
     """
@@ -131,8 +132,8 @@ class Cluster:
         )
         self._asked = 0.0  # when the last discovery request was sent to servers of earlier versions
         self.answers: dict[str, Answer] = {}
-        self._timeouts = Timeouts(config.clustering.session_timeout / SECOND)
-        self.lease = Lease(self._timeouts.lease)
+        self.timeouts = Timeouts(config.clustering.session_timeout / SECOND)
+        self.lease = Lease(self.timeouts.lease)
         self.peers = Peers(
             self._own,
             secret=secret,
@@ -142,7 +143,7 @@ class Cluster:
             answer=self._answer,
             turn=parts.turn,
             revisions=self._revisions,
-            timeouts=self._timeouts,
+            timeouts=self.timeouts,
         )
         self._exchange = RevisionExchange(self._revisions, self.ask_broker, lambda: self.peers.linked)
 
@@ -277,7 +278,7 @@ class Cluster:
             clock=time.time_ns,
             snapshot_entries=clustering.raft_snapshot_threshold,
             options=Options(
-                election_ticks=round(self._timeouts.election / TICK_SECONDS),
+                election_ticks=round(self.timeouts.election / TICK_SECONDS),
                 retained_entries=max(1, clustering.raft_cache_size),
             ),
             encryption_refusal=self._config.keyring_problem,
@@ -339,7 +340,7 @@ class Cluster:
             self.peers,
             self.lease,
             roles,
-            timeouts=self._timeouts,
+            timeouts=self.timeouts,
             rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
         )
         max_voters = self._config.clustering.raft_max_quorum_size

@@ -64,8 +64,6 @@ COMMIT_SECONDS = 1.0
 # The time limit for all transfers of a server that stops. It is longer, because messages that are not
 # committed then are refused. By then, a dead replica has left the ISR.
 STOP_SECONDS = 4.0
-# How long the new leaders may take to start.
-TAKEN_SECONDS = 2.0
 
 MOVES_REMEMBERED = 256
 # The maximum number of partitions whose publishers wait for a server that stops.
@@ -195,7 +193,7 @@ class LeadershipTransfer:
                     logger.info("some messages of partitions that get a new leader are not committed")
                 if force or not waiting.cancelled_caught:
                     await self._controller.propose(ChangeLeaders(tuple(changes)))
-                    with trio.move_on_after(TAKEN_SECONDS):
+                    with trio.move_on_after(self._held_messages.timeouts.handover_start):
                         await self._held_messages.taken(keys)
             except MetadataError as error:
                 logger.info("leaderships were not moved: %s", error.text)

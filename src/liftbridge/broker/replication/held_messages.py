@@ -35,6 +35,7 @@ from liftbridge._wire import PartitionSink
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
+from liftbridge.broker.timeouts import Timeouts
 from liftbridge.metadata.model import PartitionKey
 from liftbridge.metadata.operation_format import decode_message
 from liftbridge.nats.connection import NatsConnection
@@ -42,10 +43,6 @@ from liftbridge.proto import internal_pb2
 
 JOIN = "succession.join"
 TAKE = "succession.take"
-# How long the new leader waits for each answer. A live broker needs milliseconds.
-ANSWER_SECONDS = 1.0
-# How long messages are held. The new leader may have to open many logs before it asks.
-KEPT_SECONDS = 10.0
 # The maximum size of the messages in one answer. A larger partition is sent alone.
 MAX_ANSWER_BYTES = 16 << 20
 
@@ -122,7 +119,9 @@ class HeldMessages:
         acks: NatsConnection,
         ask: AskBroker,
         linked: Callable[[str], bool],
+        timeouts: Timeouts,
     ) -> None:
+        self.timeouts = timeouts
         self._controller = controller
         self._ingest = ingest
         self._acks = acks
@@ -146,7 +145,8 @@ class HeldMessages:
         """Hold new messages of a partition until its new leader asks for them."""
         assert key not in self._held, f"{name} leads again without its held messages"
         sink.holding = True
-        self._held[key] = _Held(name, sink, sids, group, trio.current_time() + KEPT_SECONDS)
+        expiry = trio.current_time() + self.timeouts.handover_expiry
+        self._held[key] = _Held(name, sink, sids, group, expiry)
         self._news.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
@@ -292,7 +292,7 @@ class HeldMessages:
             partitions=[encode_key(key) for key in keys], applied=self._controller.state.applied_index
         )
         answer = internal_pb2.PartitionsLeft()
-        with trio.move_on_after(ANSWER_SECONDS) as timeout:
+        with trio.move_on_after(self.timeouts.handover_response) as timeout:
             try:
                 answer.ParseFromString(await self._ask(broker, kind, question.SerializeToString()))
             except (NoAnswerError, DecodeError) as error:

@@ -51,6 +51,7 @@ class Replication(Part):
             connections.acks,
             cluster.ask_broker,
             cluster.is_linked,
+            cluster.timeouts,
         )
         self.repairer = Repairer(metadata.controller.broker, cluster.ask_broker)
         self.stalled_leaders = StalledLeaderDetector(
