@@ -15,6 +15,7 @@ import pytest
 import released
 from calls import TIMEOUT, create, publish_many
 from group_members import Handled, Member
+from operating import Operator
 from servers import Servers, described, until
 
 from liftbridge.proto import api_pb2
@@ -130,7 +131,8 @@ def test_groups_continue_through_a_rolling_upgrade(tmp_path):
             new = work.restart(new, {})
             old = work.restart(old, before)
             work.settle()
-        # All servers know how a member takes its place again, so the first attempt succeeds.
+        # After the upgrade, a member takes its place again at the first attempt.
+        Operator(servers[0]).FinishUpgrade()
         new.kill()
         again = work.start("new", {})
         until(lambda: work.publish(1) or again.read())

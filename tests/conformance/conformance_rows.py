@@ -456,6 +456,11 @@ ROWS: list[Row] = [
 # What the original accepts and this server refuses, with the reason.
 REFUSED = (
     (
+        "a message whose header `Liftbridge-Delay` or `Liftbridge-Deliver-At` names a delay longer than the "
+        "retention of its stream, or than its `Nats-TTL`",
+        "the [job](queue-protocol.md#delays) would be removed before it is due",
+    ),
+    (
         "a duration without a unit that is too short to be meant, such as `604800`",
         "it is nanoseconds, and would empty every stream",
     ),
