@@ -90,6 +90,20 @@ async def test_message_postpones_the_pause(nursery):
     assert time.monotonic() - active >= 0.2
 
 
+async def test_idle_partition_that_is_moving_is_paused_afterwards(nursery):
+    autopause = AutoPause()
+    partition = Fake(idle_seconds=5)
+    partition.model.moving = True
+    autopause.add(partition)
+
+    async def end_move():
+        await trio.testing.wait_all_tasks_blocked()
+        partition.model.moving = False
+
+    nursery.start_soon(end_move)
+    assert await paused_by(autopause, nursery, 1) == [[partition]]
+
+
 async def test_shorter_limit_interrupts_a_longer_wait(nursery):
     autopause = AutoPause()
     autopause.add(Fake(limit_ms=3_600_000))

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+import trio.testing
 from harness import Nats
 
 from liftbridge._log import BatchBuilder
@@ -137,6 +138,18 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
             for number, key in enumerate(keys):
                 nursery.start_soon(take, number, key)
         assert found == {0: [10], 1: [11], 2: [12], 3: [13]}
+
+
+async def test_stop_waits_until_the_messages_are_taken(tmp_path):
+    async with two(tmp_path) as (old, new), trio.open_nursery() as nursery:
+        sink, sid = await old.subscribe("orders", "g")
+        old.succession.hold(KEY, "orders/0", sink, [sid], "g")
+        nursery.start_soon(old.succession.wait_all_taken)
+        await trio.testing.wait_all_tasks_blocked()
+        assert nursery.child_tasks
+        await new.succession.take("old", KEY)
+        await trio.testing.wait_all_tasks_blocked()
+        assert not nursery.child_tasks
 
 
 async def test_unrequested_messages_are_dropped(tmp_path, caplog):

@@ -45,6 +45,7 @@ from liftbridge.broker.parts import Part, Parts, ServerProblem, ServerStartError
 from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
 from liftbridge.broker.queues.queues import Queues
 from liftbridge.broker.quotas.part import Quotas
+from liftbridge.broker.replication.part import Replication
 from liftbridge.exposition import Families
 from liftbridge.nats.connection import NatsPermissionError
 
@@ -166,6 +167,8 @@ class Api(Part):
         await self._metadata.cluster.transfer_leadership(
             self._partitions.transfer.transfer_all, self._partitions.readiness.wait
         )
+        # A removed server has nothing left to transfer, but may have lost its last leadership a moment ago.
+        await self._parts[Replication].held_messages.wait_all_taken()
         with trio.move_on_after(TELL_HEALTH_SECONDS):
             await health.wait_notified()
         with trio.move_on_after(GRACE_SECONDS):

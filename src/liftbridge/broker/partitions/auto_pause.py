@@ -110,7 +110,9 @@ class AutoPause:
             elif _kept_awake(partition) or partition.state is not State.LEADING:
                 self._schedule(partition, now + max(_limit(partition), RETRY_SECONDS))
             else:
-                self._schedule(partition, partition.data.active_at + _limit(partition))
+                # One that is moving or closing stays although its time is over.
+                due = partition.data.active_at + _limit(partition)
+                self._schedule(partition, due if due > now else now + RETRY_SECONDS)
         return list(idle.values())
 
     async def _pause(self, partitions: list[Partition], pause: PauseIdle) -> None:

@@ -154,6 +154,11 @@ class HeldMessages:
         for held in [self._held[key] for key in keys if key in self._held]:
             await held.taken.wait()
 
+    async def wait_all_taken(self) -> None:
+        """Give the new leaders time to ask for all held messages, before this server stops."""
+        with trio.move_on_after(self.timeouts.handover_start):
+            await self.taken(self._held)
+
     async def finish(self, key: PartitionKey) -> None:
         """End the subscription of a partition that this broker may lead again."""
         if key in self._held:
