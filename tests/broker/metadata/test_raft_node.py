@@ -174,7 +174,8 @@ async def test_followers_learn_commit_index_before_the_leader_applies(tmp_path, 
 
     async def arrive(self: Nodes, name: int, data: bytes) -> None:
         await trio.lowlevel.checkpoint()  # the task of a link hands it to that of a connection
-        self.running[name].deliver(decode_message(data))
+        if name in self.running:  # it may have been stopped meanwhile
+            self.running[name].deliver(decode_message(data))
 
     monkeypatch.setattr(Nodes, "_arrive", arrive)
     async with nodes_of(tmp_path) as nodes:
