@@ -1,5 +1,6 @@
 """Fixtures of all tests: a running server, and stubs to talk to it."""
 
+import asyncio
 import functools
 import os
 import random
@@ -46,6 +47,17 @@ def pytest_make_collect_report(collector):
     if isinstance(collector, pytest.Directory):
         random.Random(os.environ.get("PYTEST_XDIST_WORKER", "")).shuffle(report.result)
     return report
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup():
+    """Give each test asyncio's own event loops, whichever tests ran before it in this process.
+
+    The first NATS connection imports trio-asyncio. From then on, `asyncio.new_event_loop` returns loops that run
+    inside Trio, unless a policy is set. Playwright fails on such a loop and leaves Trio running.
+    """
+    if "trio_asyncio" in sys.modules:
+        asyncio.set_event_loop_policy(asyncio.DefaultEventLoopPolicy())
 
 
 def pytest_collection_modifyitems(config, items):
