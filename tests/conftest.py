@@ -53,8 +53,8 @@ def pytest_make_collect_report(collector):
 def pytest_runtest_setup():
     """Give each test asyncio's own event loops, whichever tests ran before it in this process.
 
-    The first NATS connection imports trio-asyncio. From then on, `asyncio.new_event_loop` returns loops that run
-    inside Trio, unless a policy is set. Playwright fails on such a loop and leaves Trio running.
+    The first NATS connection imports trio-asyncio. From then on, `asyncio.new_event_loop` returns loops that
+    run inside Trio, unless a policy is set. Playwright fails on such a loop and leaves Trio running.
     """
     if "trio_asyncio" in sys.modules:
         asyncio.set_event_loop_policy(asyncio.DefaultEventLoopPolicy())

@@ -46,7 +46,7 @@ def hint_at_brokers() -> Iterator[None]:
     try:
         yield
     except lc.NotFoundError as error:
-        if "broker" not in error.message:
+        if error.reason != lc.Reason.SERVER_NOT_FOUND:
             raise
         text = f"{error.message}; `liftbridge cluster brokers` shows who there is"
         raise CommandError(text, Exit.NOT_FOUND) from error

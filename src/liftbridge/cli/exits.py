@@ -16,6 +16,7 @@ import sys
 
 from liftbridge.backup.reporting import BackupError
 from liftbridge.cli.deferred import lc
+from liftbridge.reasons import Reason, without_quotations
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -152,13 +153,14 @@ def explain(error: BaseException) -> tuple[Exit, str] | None:
         for kind, status, advice in _rows():
             if isinstance(error, kind):
                 return status, _words(error, _advice_on(error, advice))
-        return Exit.FAILED, _words(error, _NO_CONTROLLER if "no known metadata leader" in str(error) else "")
+        leaderless = isinstance(error, lc.RpcError) and error.reason == Reason.NO_CONTROLLER
+        return Exit.FAILED, _words(error, _NO_CONTROLLER if leaderless else "")
     return None
 
 
 def _advice_on(error: lc.LiftbridgeError, advice: str) -> str:
     """The advice for the cause that an error names, else that for its class."""
-    text = error.message if isinstance(error, lc.RpcError) else str(error)
+    text = without_quotations(error.message if isinstance(error, lc.RpcError) else str(error))
     several = lc.UnavailableError, lc.DeadlineExceededError, lc.NotFoundError, lc.MessageTooLargeError
     if not isinstance(error, several) or isinstance(error, lc.UnreachableServerError):
         return advice

@@ -215,7 +215,7 @@ def _of_queue(command: _Command) -> _Command:
         try:
             await command(options, client, output)
         except lc.NotFoundError as error:
-            if "partition" in error.message.lower():
+            if error.reason == lc.Reason.PARTITION_NOT_FOUND:
                 raise
             raise _no_queue(options) from None
 

@@ -406,9 +406,7 @@ async def _steps(
         return
     except lc.RpcError as error:
         # A range that ends at a time or at the end and has no message in it.
-        empty = isinstance(error, lc.InvalidArgumentError) or (
-            error.code is lc.StatusCode.INTERNAL and "before the first message" in error.message
-        )
+        empty = isinstance(error, lc.InvalidArgumentError) or error.reason == lc.Reason.EMPTY_RANGE
         if not empty or not (stop == "latest" or is_time(stop)):
             raise
 

@@ -15,6 +15,9 @@ from __future__ import annotations
 import enum
 from typing import ClassVar
 
+from liftbridge.reasons import LED_ELSEWHERE as LED_ELSEWHERE
+from liftbridge.reasons import Reason, reason_in_text
+
 __all__ = [
     "AckTimeoutError",
     "AlreadyMemberError",
@@ -34,6 +37,7 @@ __all__ = [
     "PartitionReadonlyError",
     "PermissionDeniedError",
     "PublishError",
+    "Reason",
     "ResourceExhaustedError",
     "ResponseTooLargeError",
     "RpcError",
@@ -47,9 +51,6 @@ __all__ = [
     "UnknownOutcomeError",
     "UnsupportedError",
 ]
-
-# How the text of a status begins if another server leads. Clients of the original compare it, too.
-LED_ELSEWHERE = "Server not partition leader"
 
 
 class StatusCode(enum.IntEnum):
@@ -85,17 +86,22 @@ class ClientClosedError(LiftbridgeError):
 class RpcError(LiftbridgeError):
     """A call ended with a status other than OK.
 
-    `code` is the gRPC status, `message` the server's words. `may_have_run` tells whether the server can have
-    carried out the call all the same: False only if it certainly has not.
+    `code` is the gRPC status, `message` the server's words. `reason` is for programs: it equals a `Reason`,
+    the name of a code if there is no more specific one, or a reason that a newer server has introduced.
+    `may_have_run` tells whether the server can have carried out the call all the same: False only if it
+    certainly has not.
     """
 
     advice: ClassVar[str] = ""
     """What to do next, for the text of the exception."""
 
-    def __init__(self, code: StatusCode, message: str, *, may_have_run: bool = False) -> None:
+    def __init__(
+        self, code: StatusCode, message: str, *, may_have_run: bool = False, reason: str = ""
+    ) -> None:
         super().__init__(message or code.name)
         self.code = code
         self.message = message
+        self.reason = str(reason) or reason_in_text(code.name, message)
         self.may_have_run = may_have_run
         self.cut_off = False
         """An earlier attempt of the same call was cut off, and may have been carried out."""
@@ -288,6 +294,6 @@ _CLASSES: dict[StatusCode, type[RpcError]] = {
 }
 
 
-def from_status(code: StatusCode, message: str, *, may_have_run: bool = True) -> RpcError:
+def from_status(code: StatusCode, message: str, *, may_have_run: bool = True, reason: str = "") -> RpcError:
     """Make the exception for a status that a call ended with."""
-    return _CLASSES.get(code, RpcError)(code, message, may_have_run=may_have_run)
+    return _CLASSES.get(code, RpcError)(code, message, may_have_run=may_have_run, reason=reason)

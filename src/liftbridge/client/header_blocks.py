@@ -14,7 +14,7 @@ from functools import lru_cache
 
 from hpack import Decoder, HPACKError
 
-from liftbridge import http2
+from liftbridge import http2, reasons
 from liftbridge.client.errors import RpcError, StatusCode, from_status
 from liftbridge.http2 import ConnectionFailure, ErrorCode
 
@@ -97,7 +97,12 @@ def status_error(head: dict[str, str], trailers: dict[str, str]) -> RpcError | N
             return None
         if number > StatusCode.UNAUTHENTICATED:
             return from_status(StatusCode.UNKNOWN, f"unknown gRPC status {number}: {text}")
-        return from_status(StatusCode(number), text, may_have_run=http2.NOT_RUN not in trailers)
+        return from_status(
+            StatusCode(number),
+            text,
+            may_have_run=http2.NOT_RUN not in trailers,
+            reason=trailers.get(reasons.TRAILER, ""),
+        )
     if head.get(":status", "200") != "200" or not is_grpc(head):
         http_status = head.get(":status", "none")
         return from_status(

@@ -20,17 +20,13 @@ from collections import deque
 from collections.abc import Callable
 
 from liftbridge.client.connection import Connection
-from liftbridge.client.errors import RpcError
+from liftbridge.client.errors import Reason, RpcError
 from liftbridge.client.publish_future import PublishFuture
 
 # The fields `producer`, `number`, `unacked` and `age` of a PublishRequest with their tags, at its end.
 _FIELDS = struct.Struct("<HQHQHIHI")
 _TAGS = (0x3EC9, 0x3ED1, 0x3EDD, 0x3EE5)
 FIELDS_SIZE = _FIELDS.size
-
-# With these words, servers refuse a message for its number.
-_MISSING = "earlier messages of its producer are missing"
-_FORGOTTEN = "its producer is not known any more"
 
 # Servers know a producer for at least two minutes after its last message.
 _LONGEST_IDLE = 60.0
@@ -40,12 +36,12 @@ _LONGEST_WAY = 30.0  # from the client to the leader, for example through a serv
 
 def lacks_earlier(error: RpcError) -> bool:
     """Whether a server has refused a message because it lacks earlier ones."""
-    return _MISSING in error.message
+    return error.reason == Reason.EARLIER_MESSAGES_MISSING
 
 
 def is_forgotten(error: RpcError) -> bool:
     """Whether a server cannot say any more if it has stored a message."""
-    return _FORGOTTEN in error.message
+    return error.reason == Reason.PRODUCER_FORGOTTEN
 
 
 class Producer:

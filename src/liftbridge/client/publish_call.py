@@ -25,6 +25,7 @@ from liftbridge.client.errors import (
     MessageTooLargeError,
     PartitionReadonlyError,
     PublishError,
+    Reason,
     RpcError,
     StatusCode,
     TlsError,
@@ -35,14 +36,9 @@ from liftbridge.client.partitioners import Partitioner
 from liftbridge.client.routing import Pauses, Router
 from liftbridge.client.values import Ack, AckPolicy, ack_of
 from liftbridge.proto import api_pb2
+from liftbridge.reasons import reason_in_text
 
-# With these words, servers end the text of a refusal whose cause passes soon, such as a change of leaders.
-# The message was not stored.
-_AGAIN = "publish again"
-# With these, they say that a message will get no ack.
-_UNKNOWN_OUTCOME = "may have been stored or not"
 _MARGIN = 0.2  # seconds in which a server can still say why there is no ack
-_WRONG_OFFSET = "incorrect expected offset"
 
 
 async def choose_partition(
@@ -177,7 +173,7 @@ def _may_be_sent_again(error: RpcError, *, sent: bool, at_least_once: bool, numb
     # UNKNOWN is what servers say when NATS is lost or a partition cannot store now; a wrong offset is the
     # exception.
     return error.code is StatusCode.DEADLINE_EXCEEDED or (
-        error.code is StatusCode.UNKNOWN and error.message != _WRONG_OFFSET
+        error.code is StatusCode.UNKNOWN and error.reason != Reason.INCORRECT_OFFSET
     )
 
 
@@ -186,19 +182,19 @@ def _publish_error(error: RpcError, *, sent: bool) -> RpcError:
     if isinstance(error, UnknownOutcomeError):
         return error
     if is_unknown(error) and error.code is not StatusCode.DEADLINE_EXCEEDED:
-        return UnknownOutcomeError(error.code, error.message, may_have_run=True)
+        return UnknownOutcomeError(error.code, error.message, may_have_run=True, reason=error.reason)
     if error.code is StatusCode.DEADLINE_EXCEEDED and sent:
         return AckTimeoutError(error.code, f"no ack came in time: {error.message}", may_have_run=True)
     if sent and (error.code in (StatusCode.UNAVAILABLE, StatusCode.CANCELLED) or lacks_nats(error)):
         return lost_ack(error)
     if error.code is StatusCode.FAILED_PRECONDITION:
-        return PartitionReadonlyError(error.code, error.message)
-    if error.message == _WRONG_OFFSET:
-        return IncorrectOffsetError(error.code, error.message)
+        return PartitionReadonlyError(error.code, error.message, reason=error.reason)
+    if error.reason == Reason.INCORRECT_OFFSET:
+        return IncorrectOffsetError(error.code, error.message, reason=error.reason)
     if is_too_large(error):
-        return MessageTooLargeError(error.code, error.message)
+        return MessageTooLargeError(error.code, error.message, reason=error.reason)
     if error.code is StatusCode.UNKNOWN:
-        return PublishError(error.code, error.message)
+        return PublishError(error.code, error.message, reason=error.reason)
     return error
 
 
@@ -210,39 +206,35 @@ def lost_ack(error: RpcError) -> UnknownOutcomeError:
 
 def passes_soon(error: RpcError) -> bool:
     """Whether a server has refused a message and stored nothing, for a cause that passes soon."""
-    return error.message.endswith(_AGAIN)
+    return error.reason == Reason.PUBLISH_AGAIN
 
 
 def is_unknown(error: RpcError) -> bool:
     """Whether a server says that nobody knows whether a message was stored."""
-    return error.message.endswith(_UNKNOWN_OUTCOME)
+    return error.reason in (Reason.OUTCOME_UNKNOWN, Reason.PRODUCER_FORGOTTEN)
 
 
 def lacks_nats(error: RpcError) -> bool:
     """Whether a server has not taken a message because it has no connection to NATS."""
-    return "connection to NATS" in error.message or "connected to NATS" in error.message
+    return error.reason == Reason.NATS_UNAVAILABLE
 
 
 def is_too_large(error: RpcError) -> bool:
-    """Whether a server refuses a message for its size: as a request, for NATS, or for the replicas.
-
-    Servers have no status of their own for that. The texts are ours and those of the original in Go.
-    """
-    if error.code is StatusCode.RESOURCE_EXHAUSTED:
-        return "the limit is" in error.message or "larger than max" in error.message
-    return "larger" in error.message or "max_payload" in error.message
+    """Whether a server refuses a message for its size: as a request, for NATS, or for the replicas."""
+    return error.reason == Reason.MESSAGE_TOO_LARGE
 
 
 def refusal_of(ack: api_pb2.Ack) -> RpcError:
     """The error of a message that got this negative ack."""
     if ack.ackError == api_pb2.Ack.INCORRECT_OFFSET:
-        return IncorrectOffsetError(StatusCode.UNKNOWN, _WRONG_OFFSET)
+        return IncorrectOffsetError(StatusCode.UNKNOWN, "incorrect expected offset")
     if ack.ackError == api_pb2.Ack.TOO_LARGE:
         text = "the message is larger than clustering.replication.max.bytes allows"
         return MessageTooLargeError(StatusCode.INVALID_ARGUMENT, text)
     if ack.ackError == api_pb2.Ack.ENCRYPTION:
         return PublishError(StatusCode.INTERNAL, "the value could not be encrypted")
-    if ack.reason.startswith("the partition is readonly"):
-        return PartitionReadonlyError(StatusCode.FAILED_PRECONDITION, ack.reason)
+    reason = ack.reasonCode or reason_in_text("UNKNOWN", ack.reason)
+    if reason == Reason.READONLY:
+        return PartitionReadonlyError(StatusCode.FAILED_PRECONDITION, ack.reason, reason=reason)
     text = f"stream {ack.stream!r} could not store the message"
-    return PublishError(StatusCode.UNKNOWN, f"{text}: {ack.reason}" if ack.reason else text)
+    return PublishError(StatusCode.UNKNOWN, f"{text}: {ack.reason}" if ack.reason else text, reason=reason)

@@ -583,7 +583,7 @@ class Publisher:
 
     def _on_unacked_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
-        refusal = kind(status, error.message)
+        refusal = kind(status, error.message, reason=error.reasonCode)
         again = self._unacked.refused(correlation_id, refusal, renewing=self._renewing)
         if again is not None:
             # `_send` ends the call in order, so that the server answers everything that was sent.
@@ -595,7 +595,7 @@ class Publisher:
 
     def _on_refusal(self, call: Call, future: PublishFuture, error: api_pb2.PublishAsyncError) -> None:
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
-        refusal = kind(status, error.message)
+        refusal = kind(status, error.message, reason=error.reasonCode)
         if self._stored and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
             # Servers look at the token of the call again for each message, and it may have expired.
             if call in self._leaders:
@@ -606,7 +606,7 @@ class Publisher:
             self._refused.append(future)
             return
         if is_too_large(refusal):
-            refusal = MessageTooLargeError(status, error.message)
+            refusal = MessageTooLargeError(status, error.message, reason=refusal.reason)
         elif self._numbered and (
             lacks_earlier(refusal)
             or lacks_nats(refusal)
@@ -620,9 +620,9 @@ class Publisher:
                     self._last_refusal = refusal.message
                 self._send_again(future)
                 return
-            refusal = UnknownOutcomeError(status, error.message, may_have_run=True)
+            refusal = UnknownOutcomeError(status, error.message, may_have_run=True, reason=refusal.reason)
         elif is_unknown(refusal) and not self._at_least_once:
-            refusal = UnknownOutcomeError(status, error.message, may_have_run=True)
+            refusal = UnknownOutcomeError(status, error.message, may_have_run=True, reason=refusal.reason)
         elif (
             error.code in _PASSING
             and (self._at_least_once or passes_soon(refusal))

@@ -11,11 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from liftbridge.client.errors import InvalidArgumentError, StatusCode, UnsupportedError
+from liftbridge.client.errors import InvalidArgumentError, Reason, StatusCode, UnsupportedError
 from liftbridge.proto import api_pb2, cluster_pb2
 
 _ONLY_ONE = "this server knows only streams with one subject"
-_NO_SUBJECT = "the stream needs a NATS subject"
 
 
 def subjects_of(given: str | Sequence[str]) -> list[str]:
@@ -36,7 +35,7 @@ def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
     try:
         yield
     except InvalidArgumentError as error:
-        if request.moreSubjects and request.moreSubjects[0] and error.message == _NO_SUBJECT:
+        if request.moreSubjects and request.moreSubjects[0] and error.reason == Reason.SUBJECT_MISSING:
             raise UnsupportedError(StatusCode.UNIMPLEMENTED, _ONLY_ONE) from error
         raise
 
@@ -47,7 +46,7 @@ def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
     try:
         yield
     except InvalidArgumentError as error:
-        if (request.add_subjects or request.remove_subjects) and error.message.endswith("is to be changed"):
+        if (request.add_subjects or request.remove_subjects) and error.reason == Reason.NOTHING_TO_CHANGE:
             raise UnsupportedError(StatusCode.UNIMPLEMENTED, _ONLY_ONE) from error
         raise
 

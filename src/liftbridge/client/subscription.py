@@ -35,7 +35,6 @@ import anyio.lowlevel
 
 from liftbridge.client.connection import Call
 from liftbridge.client.errors import (
-    LED_ELSEWHERE,
     ClientClosedError,
     ConsumerReplacedError,
     DeadlineExceededError,
@@ -45,6 +44,7 @@ from liftbridge.client.errors import (
     NotFoundError,
     PartitionPausedError,
     PartitionReadonlyError,
+    Reason,
     ResponseTooLargeError,
     RpcError,
     StatusCode,
@@ -632,8 +632,8 @@ class Subscription:
 
 def _tells_pause(error: RpcError) -> bool:
     """Whether a subscription ended because its partition was paused. Some released servers use the same
-    status when leadership moves, and only the text differs."""
-    return error.code is StatusCode.FAILED_PRECONDITION and not error.message.startswith(LED_ELSEWHERE)
+    status when leadership moves, and only the reason differs."""
+    return error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.NOT_LEADER
 
 
 def _check_handshake(first: list[bytes]) -> None:
@@ -646,9 +646,7 @@ def is_empty_range(error: LiftbridgeError, stop: StopPosition) -> bool:
     """Whether a subscription failed because it ends at a time, or at the newest message, and nothing is in
     its range. Servers refuse such a request."""
     refused = isinstance(error, InvalidArgumentError) or (
-        isinstance(error, RpcError)
-        and error.code is StatusCode.INTERNAL
-        and "before the first message" in error.message
+        isinstance(error, RpcError) and error.reason == Reason.EMPTY_RANGE
     )
     return refused and (stop == "latest" or isinstance(stop, (datetime, Timestamp)))
 

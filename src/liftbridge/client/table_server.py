@@ -35,6 +35,7 @@ from liftbridge.client.errors import (
     LogTruncatedError,
     NotFoundError,
     PartitionPausedError,
+    Reason,
     RpcError,
     StatusCode,
     StreamDeletedError,
@@ -297,7 +298,7 @@ class _PartitionReader:
             try:
                 received = await self._open(call)
             except InvalidArgumentError as error:
-                if "stop" not in error.message.lower():
+                if error.reason != Reason.EMPTY_RANGE:
                     raise
                 # The log begins behind the end of the span.
                 if (gone := span.skip_to(span.last + 1)) and self.deliver is not None:

@@ -4,6 +4,8 @@ The types are those of purerpc, so a servicer runs here and under purerpc withou
 operation has a status, too. Any other exception is a defect: the client gets INTERNAL and the name of the
 exception's class, and the log gets the text and the traceback.
 
+Every status other than OK has a machine-readable reason (`liftbridge.reasons`), which is sent as a trailer.
+
 Tests: tests/rpc/test_rpc_calls.py.
 """
 
@@ -14,8 +16,21 @@ import trio
 from purerpc import RpcFailedError, Status, StatusCode
 
 from liftbridge.metadata.errors import MetadataError
+from liftbridge.reasons import Reason, reason_in_text
 
-__all__ = ["RpcFailedError", "Status", "StatusCode", "rpc_error", "status_of"]
+__all__ = ["Reason", "RpcFailedError", "Status", "StatusCode", "reason_of", "rpc_error", "status_of"]
+
+
+class _StatusWithReason(Status):  # type: ignore[misc]  # purerpc is untyped
+    def __init__(self, code: StatusCode, message: str, reason: str) -> None:
+        super().__init__(code, message)
+        self.reason = str(reason)
+
+
+def reason_of(status: Status) -> str:
+    """Return the reason of a status other than OK: the one it was given, or else the one in its text."""
+    given = status.reason if isinstance(status, _StatusWithReason) else ""
+    return given or reason_in_text(status.status_code.name, status.status_message)
 
 
 def _error_class(code: StatusCode) -> type[RpcFailedError]:
@@ -27,11 +42,17 @@ def _error_class(code: StatusCode) -> type[RpcFailedError]:
 _ERRORS = {code: _error_class(code) for code in StatusCode if code is not StatusCode.OK}
 
 
-def rpc_error(code: StatusCode, message: str) -> RpcFailedError:
-    """Return the exception that ends a call with `code`. `message` tells the caller what to do next."""
+def rpc_error(code: StatusCode, message: str, reason: str = "") -> RpcFailedError:
+    """Return the exception that ends a call with `code`.
+
+    `message` tells a person what to do next. `reason` tells a program: a `Reason`, or the reason that another
+    server has sent.
+    """
     if code is StatusCode.OK:
         raise ValueError("a call that ends with OK returns, it does not raise")
-    return _ERRORS[code](message)
+    error = _ERRORS[code](message)
+    RpcFailedError.__init__(error, _StatusWithReason(code, message, reason))  # subclasses take only a text
+    return error
 
 
 def status_of(error: BaseException) -> "Status | None":

@@ -21,10 +21,11 @@ from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
+from liftbridge import reasons
 from liftbridge.http2 import NOT_RUN, ConnectionFailure, ErrorCode, header_text, literal
 
 from .context import Metadata
-from .errors import Status, StatusCode
+from .errors import Status, StatusCode, reason_of
 
 _TIMEOUT = re.compile(r"([0-9]{1,8})([HMSmun])")
 _TIMEOUT_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -386,6 +387,8 @@ def trailers(status: Status, *, refused: bool = False) -> bytes:
     block = literal("grpc-status", str(status.int_value))
     if status.status_message:
         block += literal("grpc-message", percent_encode(status.status_message))
+    if status.status_code is not StatusCode.OK:
+        block += literal(reasons.TRAILER, reason_of(status))
     if refused:
         block += literal(NOT_RUN, "1")
     return block

@@ -19,8 +19,8 @@ import anyio
 from liftbridge.client.background import protected
 from liftbridge.client.connection import Call, Connection
 from liftbridge.client.errors import (
-    LED_ELSEWHERE,
     NotFoundError,
+    Reason,
     RpcError,
     StatusCode,
     StreamDeletedError,
@@ -234,7 +234,7 @@ class WorkCall:
             # A server learns of a new partition a moment after others.
             passes = not was_live and await self._stream_exists()
         elif error.code is StatusCode.FAILED_PRECONDITION:
-            passes = error.message.startswith(LED_ELSEWHERE)
+            passes = error.reason == Reason.NOT_LEADER
         else:
             passes = error.code in _PASSING and not isinstance(error, TlsError)
         if not passes:
