@@ -12,6 +12,7 @@ The parts are in files of their own, which are included below:
 * `AckQueue` keeps encoded acks until they may be sent.
 * `put_answer` encodes acks for publishers that were written for JetStream.
 * `PublishCall` and `AckRouter` convert publish requests to NATS messages, and acks to publish responses.
+* `reason_code` gives negative acks their machine-readable reason.
 * `measure_requests` tells what such requests take of quotas.
 * `DirectPath` lets a leader store such requests without NATS, and `CopyQueue` has their copies for NATS.
 * `Rounds` calls the readers of sockets. `Turn` and `Outgoing` send what they have caused.
@@ -98,6 +99,7 @@ class ProtocolError(Exception):
 include "native/wire_bytes.pxi"
 include "native/wire_turn.pxi"
 include "native/wire_poll.pxi"
+include "native/wire_reasons.pxi"
 include "native/wire_ttl.pxi"
 include "native/wire_delays.pxi"
 include "native/wire_numbered.pxi"
