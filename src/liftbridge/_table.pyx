@@ -155,6 +155,7 @@ cdef class Rows:
 
     cdef table_rows table
     cdef list kept  # the objects that `table` points to
+    cdef FilterRules only
     cdef size_t batch_bytes
 
     def __cinit__(self, columns, FilterRules only=None, size_t batch_bytes=8 << 20):
@@ -166,9 +167,12 @@ cdef class Rows:
             self._declare(&self.table.root.children[i], columns[i])
             self.table.reads_headers |= self.table.root.children[i].source == FROM_HEADERS
             self.table.reads_fields |= self.table.root.children[i].source == FROM_FIELD
-        if only is not None:
-            self.kept.append(only)
-            self.table.filter = &only.rules
+        self.set_filter(only)
+
+    def set_filter(self, FilterRules only):
+        """Take only the messages that pass these rules from now on, or all for None."""
+        self.only = only
+        self.table.filter = NULL if only is None else &only.rules
 
     def __dealloc__(self):
         column_free(&self.table.root)

@@ -153,6 +153,18 @@ class StreamSettings:
         "answer plain NATS messages that have a reply subject as JetStream does",
         level=4,
     )
+    nats_plain: bool | None = _setting(
+        "switch",
+        "Send NATS subscribers ordinary messages",
+        "send NATS subscribers the value and headers of what gRPC clients publish, instead of an envelope",
+        level=5,
+    )
+    nats_zero_suffix: bool | None = _setting(
+        "switch",
+        "Record <subject>.0 in partition 0",
+        "with several partitions, record <subject>.0 in partition 0, as NATS's partition() mapping needs",
+        level=5,
+    )
     encryption: bool | None = _setting("switch", "Encrypt on disk", "encrypt it on disk", fixed=True)
     compression: str | None = _setting(
         "word",
@@ -192,6 +204,7 @@ FORM = (
     "compact_tombstones",
     "dedup_window",
     "nats_acks",
+    "nats_plain",
     "optimistic_concurrency_control",
     "encryption",
 )

@@ -33,7 +33,7 @@ class Rights:
 
     def __str__(self) -> str:
         parts = {"allow": self.allow, "deny": self.deny}
-        return "{ " + ", ".join(f"{name}: {json.dumps(each)}" for name, each in parts.items() if each) + " }"
+        return "{ " + ", ".join(f"{name}: {_quoted(each)}" for name, each in parts.items() if each) + " }"
 
 
 @dataclass(frozen=True)
@@ -43,6 +43,11 @@ class User:
     purpose: str
     publish: Rights
     subscribe: Rights
+
+
+def _quoted(value: str | Sequence[str]) -> str:
+    """NATS's configuration files have the strings and lists of JSON, but lack its `\\u` escapes."""
+    return json.dumps(value, ensure_ascii=False)
 
 
 def parser() -> argparse.ArgumentParser:
@@ -80,6 +85,7 @@ async def _ask(options: argparse.Namespace, client: lc.Client, output: Output) -
         for subject in stream.subjects
         for number in stream.partitions
     ]
+    subjects += [f"{each}.0" for stream in streams if len(stream.partitions) > 1 for each in stream.subjects]
     _print(options, [*subjects, *options.subject], output)
 
 
@@ -126,20 +132,20 @@ def users(namespace: str, subjects: Sequence[str]) -> Sequence[User]:
 
 def text(namespace: str, found: Sequence[User], passwords: dict[str, str]) -> str:
     """The users as a part of the configuration of nats-server."""
-    names = {user.purpose: re.sub(r"\W", "_", f"{namespace}_{user.purpose}_password") for user in found}
+    names = {user.purpose: re.sub(r"(?a)\W", "_", f"{namespace}_{user.purpose}_password") for user in found}
     lines = [
-        f"# Users of NATS for the Liftbridge namespace {json.dumps(namespace)}.",
+        f"# Users of NATS for the Liftbridge namespace {_quoted(namespace)}.",
         "# Keep these passwords when you replace the rest, after a change of streams.",
         *(f"{names[purpose]}: {json.dumps(password)}" for purpose, password in passwords.items()),
         "",
         "accounts: {",
-        f"  {json.dumps(namespace)}: {{",
+        f"  {_quoted(namespace)}: {{",
         "    users: [",
     ]
     for user in found:
         lines += [
             "      {",
-            f"        user: {json.dumps(f'{namespace}-{user.purpose}')}, password: ${names[user.purpose]}",
+            f"        user: {_quoted(f'{namespace}-{user.purpose}')}, password: ${names[user.purpose]}",
             "        permissions: {",
             f"          publish: {user.publish}",
             f"          subscribe: {user.subscribe}",

@@ -193,4 +193,4 @@ def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool
     state = target.partitions[partition]
     if message.subject == recorded[0] or state.paused or state.readonly:
         return False
-    return Filter.of(recorded).passes(message)
+    return Filter.of(recorded).has_subject(message.subject)

@@ -43,7 +43,7 @@ from liftbridge.client.publishing import Publisher
 from liftbridge.client.queues.delays import DeliverAt, delayed
 from liftbridge.client.queues.methods import QueueMethods
 from liftbridge.client.routing import CURSORS, Router, open_router
-from liftbridge.client.stream_subjects import put_subjects, several_subjects, subjects_of
+from liftbridge.client.stream_subjects import log_warnings, put_subjects, several_subjects, subjects_of
 from liftbridge.client.subscription import OnGap, Subscription, Wanted, leader_info
 from liftbridge.client.table_call import TableCall
 from liftbridge.client.traced_publishing import TracedPublisher
@@ -115,6 +115,8 @@ class Client(TableCall, QueueMethods):
         compact_tombstones: bool | None = None,
         dedup_window: timedelta | None = None,
         nats_acks: bool | None = None,
+        nats_plain: bool | None = None,
+        nats_zero_suffix: bool | None = None,
         exist_ok: bool = False,
         timeout: float | None = None,
     ) -> bool:
@@ -161,13 +163,14 @@ class Client(TableCall, QueueMethods):
                 getattr(request, field).value = value
         try:
             with several_subjects(request):
-                await self._call("CreateStream", request, timeout)
+                response = await self._call("CreateStream", request, timeout)
         except StreamExistsError as error:
             if not exist_ok:
                 if error.cut_off:
                     error.message += "; an earlier attempt of this call was cut off and may have created it"
                 raise
         else:
+            log_warnings(api_pb2.CreateStreamResponse.FromString(response))
             return True
         finally:
             self._router.forget(name)

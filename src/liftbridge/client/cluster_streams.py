@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from liftbridge.client.cluster_calls import OperatorCalls, Problem, value_of
-from liftbridge.client.stream_subjects import check_edited, edit_of_subjects, subjects_of
+from liftbridge.client.stream_subjects import check_edited, edit_of_subjects, log_warnings, subjects_of
 from liftbridge.client.values import Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.stream_settings import SETTINGS
@@ -48,6 +48,8 @@ class StreamSettings:
     compression: str | None = None
     sync_policy: str | None = None
     encryption: bool | None = None
+    nats_plain: bool | None = None
+    nats_zero_suffix: bool | None = None
     own: frozenset[str] = frozenset()
     """Names of the settings that the stream has for itself. The others follow the server's configuration."""
 
@@ -188,6 +190,8 @@ class StreamCalls(OperatorCalls):
         sync_policy: str | None = None,
         dedup_window: timedelta | None = None,
         nats_acks: bool | None = None,
+        nats_plain: bool | None = None,
+        nats_zero_suffix: bool | None = None,
         reset: Collection[str] = (),
         add_subjects: str | Sequence[str] = (),
         remove_subjects: str | Sequence[str] = (),
@@ -219,6 +223,7 @@ class StreamCalls(OperatorCalls):
         with edit_of_subjects(request):
             response = await self._call("EditStream", request, timeout)
         check_edited(request, response)
+        log_warnings(response)
         return settings_of(response.settings)
 
     async def purge_stream(

@@ -38,7 +38,8 @@ _T = TypeVar("_T")
 class Filter:
     """A message passes if it has one of the subjects, one of the keys, and all headers.
 
-    An empty part allows every message. A filter without any part is false.
+    In a stream with several partitions, a subject matches with and without the number that its partition
+    appends. An empty part allows every message. A filter without any part is false.
 
     Raises:
         ValueError: a subject is invalid, or a part is above its limit.
@@ -103,21 +104,32 @@ class Filter:
             else:
                 request.headers[name] = value
 
-    def encoded(self) -> tuple[list[bytes], list[bytes], list[tuple[bytes, bytes | None]]]:
-        """The subjects, keys and headers, as the C cores take them."""
+    def encoded(
+        self, partition: int | None = None
+    ) -> tuple[list[bytes], list[bytes], list[tuple[bytes, bytes | None]]]:
+        """The subjects, keys and headers, as the C cores take them. `partition` is the one to be read, or
+        None if the stream has only one."""
+        subjects = set(self.subjects)
+        if partition is not None:
+            subjects |= {f"{each}.{partition}" for each in subjects if each.rpartition(".")[2] != ">"}
         headers = [(name.encode(), value) for name, value in self.headers]
-        return [subject.encode() for subject in self.subjects], list(self.keys), headers
+        return [subject.encode() for subject in subjects], list(self.keys), headers
 
     def passes(self, message: Message) -> bool:
-        """Whether a message passes."""
+        """Whether a message passes. Servers without filters do not record `<subject>.0`."""
         if self.keys and message.key not in self.keys:
             return False
-        if self.subjects and message.subject not in self.subjects:
-            tokens = message.subject.split(".")
-            if not any(_matches(pattern, tokens) for pattern in self._patterns):
+        if self.subjects and not self.has_subject(message.subject):
+            suffix = f".{message.partition}" if message.partition else ""
+            if not self.has_subject(message.subject.removesuffix(suffix)):
                 return False
         found = message.headers
         return all(name in found and value in (None, found[name]) for name, value in self.headers)
+
+    def has_subject(self, subject: str) -> bool:
+        """Whether one of the subjects matches this one as a whole."""
+        tokens = subject.split(".")
+        return subject in self.subjects or any(_matches(pattern, tokens) for pattern in self._patterns)
 
     @cached_property
     def _patterns(self) -> list[list[str]]:

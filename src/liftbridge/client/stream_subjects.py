@@ -8,6 +8,7 @@ Tests: tests/server/test_server_subjects.py, tests/clustering/test_several_subje
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -55,3 +56,9 @@ def check_edited(request: cluster_pb2.EditStreamRequest, response: cluster_pb2.E
     """Raise UnsupportedError if a server has changed only the settings of a request."""
     if (request.add_subjects or request.remove_subjects) and not response.subjects:
         raise UnsupportedError(StatusCode.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
+
+
+def log_warnings(response: api_pb2.CreateStreamResponse | cluster_pb2.EditStreamResponse) -> None:
+    """Log what the server has noticed about the subjects of a stream."""
+    for warning in response.warnings:
+        logging.getLogger("liftbridge.client").warning("%s", warning)

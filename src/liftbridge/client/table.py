@@ -24,6 +24,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Container, Generator, Sequence
 from contextlib import closing
+from functools import lru_cache
 from typing import NamedTuple, Protocol
 
 from liftbridge._table import FilterRules, Rows, close_streams, stream_capsule
@@ -43,6 +44,8 @@ LOOKAHEAD_BYTES = 64 << 20
 _PARTITION_SAMPLE_ROWS = 100
 _EXIT_SECONDS = 2.0
 
+_CACHED_RULES = 64  # for so many partitions, because the subjects of a filter can take a megabyte
+
 logger = logging.getLogger("liftbridge.client")
 _exiting = threading.Event()
 
@@ -61,6 +64,9 @@ class Piece(NamedTuple):
 
 class Source(Protocol):
     """The messages in the range of a table. Several threads may read them, each from the beginning."""
+
+    partition_count: int
+    """How many partitions the stream has, including those that are not read."""
 
     def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
         """Yield the messages. While it waits for them, it yields an empty piece every `BATCH_SECONDS`.
@@ -94,6 +100,7 @@ class Table:
         self._source = source
         self._lock = threading.RLock()  # the garbage collector may close a scan while another one holds it
         self._misfits: dict[str, int] = {}
+        self._rules = lru_cache(_CACHED_RULES)(lambda number: FilterRules(*query.filter.encoded(number)))
         self._shape = Shape() if query.document is None and query.value == "json" else None
         if self._shape is not None:
             self._sample(self._shape, check)
@@ -143,9 +150,14 @@ class Table:
         return f"<table of stream {self._query.stream!r}: {', '.join(self.columns)}>"
 
     def _rows(self, columns: Sequence[Column]) -> Rows:
-        """The rows check the filter themselves, because files and older servers send all messages."""
-        wanted = self._query.filter
-        return Rows(columns, FilterRules(*wanted.encoded()) if wanted else None, BATCH_BYTES)
+        return Rows(columns, None, BATCH_BYTES)
+
+    def _filtered(self, rows: Rows, piece: Piece) -> Rows:
+        """Prepare rows for a piece. They check the filter, because files and older servers send
+        everything."""
+        if self._query.filter:
+            rows.set_filter(self._rules(piece.partition if self._source.partition_count > 1 else None))
+        return rows
 
     def _document(self) -> Column | None:
         """The type of the JSON in values; None if they are not read as JSON."""
@@ -171,7 +183,7 @@ class Table:
                 if isinstance(piece, Gap) or not piece.frames or piece.partition in enough:
                     continue
                 left = max(SAMPLE_ROWS - seen.total(), _PARTITION_SAMPLE_ROWS - seen[piece.partition])
-                values = rows.values(piece.frames, left)
+                values = self._filtered(rows, piece).values(piece.frames, left)
                 for value in values:
                     shape.add_document(value)
                 seen[piece.partition] += len(values)
@@ -195,7 +207,7 @@ class Table:
                 if self.on_progress is not None:
                     self.on_progress(piece.done)
                 if not self._fits(piece, columns):
-                    for value in self._rows([]).values(piece.frames, sys.maxsize):
+                    for value in self._filtered(self._rows([]), piece).values(piece.frames, sys.maxsize):
                         shape.add_document(value)
                     document, columns = shape.column(), self._json_columns()
                     if not is_needed():
@@ -210,7 +222,7 @@ class Table:
     def _fits(self, piece: Piece, columns: Sequence[Column]) -> bool:
         rest = memoryview(piece.frames)
         while rest:
-            rows = self._rows(columns)
+            rows = self._filtered(self._rows(columns), piece)
             rest = rest[rows.add(piece.partition, rest) :]
             if rows.misfits() or rows.other_fields[0] or rows.untyped[0]:
                 return False
@@ -284,7 +296,7 @@ class _Scan:
                         continue
                     rest = memoryview(piece.frames)
                     while rest or time.monotonic() >= due:
-                        rest = rest[rows.add(piece.partition, rest) :]
+                        rest = rest[table._filtered(rows, piece).add(piece.partition, rest) :]
                         if rows.full or time.monotonic() >= due:
                             table._report_misfits(rows)
                             yield True

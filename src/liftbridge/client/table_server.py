@@ -68,7 +68,7 @@ async def table_of_servers(router: Router, options: Options, query: Query, *, re
     """Fix the range of a table, and its columns."""
     router.forget(query.stream)
     info = await router.stream(query.stream)
-    source = _Servers(router, options, query, resume, info.creation_timestamp)
+    source = _Servers(router, options, query, resume, info.creation_timestamp, len(info.partitions))
     await _for_each(query.chosen(info.partitions), source.fix_range, AT_ONCE)
     return await anyio.to_thread.run_sync(
         Table, query, source, anyio.from_thread.check_cancelled, abandon_on_cancel=True
@@ -109,6 +109,7 @@ class _Servers:
     query: Query
     resume: bool
     created: int
+    partition_count: int
     ranges: dict[int, range] = field(default_factory=dict)
 
     async def fix_range(self, number: int) -> None:

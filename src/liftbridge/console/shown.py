@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import re
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TypedDict
 
 from liftbridge.client import Message
@@ -88,11 +89,14 @@ class Filter:
         if self.exact and self.subject and (wrong := _refusal_of(self.subject)):
             raise RefusedError(400, wrong, "Write a whole subject, or search for a part of it.")
 
+    @cached_property
+    def _is_pattern(self) -> bool:
+        return ("*" in self.subject or ">" in self.subject) and not _refusal_of(self.subject)
+
     def in_server(self) -> InServer:
         """The part that servers check. `lets` checks the rest."""
         found = InServer()
-        pattern = "*" in self.subject or ">" in self.subject
-        if self.subject and (self.exact or pattern) and not _refusal_of(self.subject):
+        if self.subject and (self.exact or self._is_pattern):
             found["subjects"] = [self.subject]
         if self.exact and self.key:
             found["keys"] = [self.key.encode()]
@@ -109,7 +113,7 @@ class Filter:
             return True
         if self.key and self.key.encode() not in message.key:
             return False
-        if self.subject and not _fits(self.subject, message.subject):
+        if not self._is_pattern and self.subject not in message.subject:
             return False
         if self.header:
             name, _, value = self.header.partition("=")
@@ -126,18 +130,6 @@ def _refusal_of(subject: str) -> str:
     except ValueError as error:
         return str(error)
     return ""
-
-
-def _fits(wanted: str, subject: str) -> bool:
-    if "*" not in wanted and ">" not in wanted:
-        return wanted in subject
-    wanted_tokens, tokens = wanted.split("."), subject.split(".")
-    if wanted_tokens[-1] == ">":
-        if len(tokens) < len(wanted_tokens):
-            return False
-        wanted_tokens, tokens = wanted_tokens[:-1], tokens[: len(wanted_tokens) - 1]
-    pairs = zip(wanted_tokens, tokens, strict=False)
-    return len(wanted_tokens) == len(tokens) and all(each in ("*", token) for each, token in pairs)
 
 
 @dataclass(frozen=True, order=True)

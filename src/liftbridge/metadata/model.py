@@ -270,7 +270,17 @@ class Stream:
 
     def partition_subjects(self, partition_id: int) -> tuple[str, ...]:
         """Return all subjects that a partition records, with `partition_subject` first."""
-        return tuple(f"{each}.{partition_id}" if partition_id else each for each in self.subjects)
+        if partition_id:
+            return tuple(f"{each}.{partition_id}" for each in self.subjects)
+        return (*self.subjects, *self.zero_subjects)
+
+    @property
+    def zero_subjects(self) -> tuple[str, ...]:
+        """What partition 0 records besides `subjects`, because NATS's `partition()` mapping counts from 0."""
+        if not self.settings.nats_zero_suffix or len(self.partitions) == 1:
+            return ()
+        subjects = self.subjects
+        return tuple(f"{each}.0" for each in subjects if f"{each}.0" not in subjects)
 
 
 def is_unfinished(stream: Stream) -> bool:

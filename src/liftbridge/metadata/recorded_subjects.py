@@ -21,8 +21,8 @@ class RecordedSubjects:
         self._partitions: dict[str, int] = {}
         self._patterns: list[tuple[list[str], int]] = []
         for stream in streams:
-            for subject in stream.subjects:
-                tokens, count = subject.split("."), len(stream.partitions)
+            for subject, count in partition_counts(stream).items():
+                tokens = subject.split(".")
                 if {"*", ">"}.isdisjoint(tokens):
                     self._partitions[subject] = max(count, self._partitions.get(subject, 0))
                 else:
@@ -38,6 +38,12 @@ class RecordedSubjects:
             matches(pattern, tokens) or (number < count and matches(pattern, tokens[:-1]))
             for pattern, count in self._patterns
         )
+
+
+def partition_counts(stream: Stream) -> dict[str, int]:
+    """Return the subjects of partition 0, each with the number of partitions that record it or its
+    suffixes."""
+    return dict.fromkeys(stream.subjects, len(stream.partitions)) | dict.fromkeys(stream.zero_subjects, 1)
 
 
 def _split(subject: str) -> tuple[str, int]:

@@ -6,9 +6,10 @@ a tree of tokens, so a search does not depend on the number of streams that reco
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
-from liftbridge.metadata.recorded_subjects import partition_of_token
+from liftbridge.metadata.model import Stream
+from liftbridge.metadata.recorded_subjects import partition_counts, partition_of_token
 
 
 class _Node:
@@ -36,13 +37,20 @@ class SubjectIndex:
 
     def put(self, stream: str, subjects: Sequence[str], partitions: int) -> None:
         """Add or replace a stream. Its subjects differ from each other."""
+        self._put(stream, dict.fromkeys(subjects, partitions))
+
+    def put_stream(self, stream: Stream) -> None:
+        """Add or replace a stream with everything that it records."""
+        self._put(stream.name, partition_counts(stream))
+
+    def _put(self, stream: str, counts: Mapping[str, int]) -> None:
         self.remove(stream)
-        for subject in subjects:
+        for subject, partitions in counts.items():
             node = self._root
             for token in subject.split("."):
                 node = node.children.setdefault(token, _Node())
             node.streams[stream] = partitions
-        self._subjects[stream] = subjects
+        self._subjects[stream] = tuple(counts)
 
     def remove(self, stream: str) -> None:
         """Remove a stream, if it is there."""

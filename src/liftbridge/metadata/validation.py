@@ -79,6 +79,7 @@ def check_create_stream(
     partitions = resolve_partitions(partitions, subject)
     check_settings(settings)
     _check_answers(subject, settings)
+    _check_plain(group, settings)
     check_subject_count([subject, *more_subjects])
     check_more_subjects(more_subjects, settings, namespace)
     return partitions
@@ -157,6 +158,7 @@ def check_edit_stream(
     INVALID_ARGUMENT."""
     _check_not_reserved(stream.name, "its settings cannot be changed")
     check_settings(settings)
+    _check_plain(stream.group, settings)
     changed = {*reset, *settings.given()}
     check_subject_count(added)
     check_subject_count(removed)
@@ -330,6 +332,14 @@ def check_settings(settings: StreamSettings) -> None:
             )
         if not setting.words and value < 0:
             raise invalid(f"{setting.request_field} must not be negative, got {value}")
+
+
+def _check_plain(group: str, settings: StreamSettings) -> None:
+    if settings.nats_plain and group:
+        raise invalid(
+            f"natsPlain: another member of the load-balance group {shown(group)} would store each message a "
+            "second time; use partitions instead of the group"
+        )
 
 
 def _check_answers(subject: str, settings: StreamSettings) -> None:

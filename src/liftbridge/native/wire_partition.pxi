@@ -360,6 +360,9 @@ cdef class PartitionSink(Sink):
     With a `path`, publish calls of this server add messages directly, if `admits` of the owner returns True. They call
     `on_messages` of the owner afterwards, as the parser does.
 
+    `is_answered_by` gets the name of another stream that a publisher expects, and the subject. If it returns True, the
+    message is stored without conditions and without an ack.
+
     While `readonly`, every message is refused. `reason` says why the partition stores nothing, and negative acks
     contain it.
 
@@ -386,6 +389,12 @@ cdef class PartitionSink(Sink):
     cdef bytes internal       # prefix of the subjects of skipped messages
     cdef const uint8_t* internal_data
     cdef size_t internal_length
+    cdef bytes private        # see `receive_privately`
+    cdef const uint8_t* private_data
+    cdef size_t private_length
+    cdef bytes plain_mark
+    cdef const uint8_t* plain_data
+    cdef public object is_answered_by
     cdef bytes refusal        # `reason` in UTF-8
     cdef const uint8_t* reason_data
     cdef size_t reason_length
@@ -489,6 +498,12 @@ cdef class PartitionSink(Sink):
         self.internal_data = <const uint8_t*> PyBytes_AS_STRING(internal)
         self.internal_length = len(internal)
 
+    def receive_privately(self, bytes prefix, bytes mark) -> None:
+        """Remove this prefix from subjects, and skip the plain copies with this mark (`wire_plain.pxi`)."""
+        self.private, self.plain_mark = prefix, mark
+        self.private_data, self.private_length = <const uint8_t*> PyBytes_AS_STRING(prefix), len(prefix)
+        self.plain_data = <const uint8_t*> PyBytes_AS_STRING(mark)
+
     @property
     def holding(self) -> bool:
         """Whether messages are kept instead of stored."""
@@ -545,7 +560,22 @@ cdef class PartitionSink(Sink):
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil:
         return (
             0 < self.internal_length <= length and memcmp(subject, self.internal_data, self.internal_length) == 0
+            and not self.is_private(subject, length)
         )
+
+    cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil:
+        return 0 < self.private_length < length and memcmp(subject, self.private_data, self.private_length) == 0
+
+    cdef int leaves_answer(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil:
+        """Return whether a publisher expects another stream, which will answer."""
+        if not expected.value_length or same_name(
+            expected.value, expected.value_length, self.stream_data, self.stream_length
+        ):
+            return False
+        with gil:
+            return self.is_answered_by is not None and self.is_answered_by(
+                expected.value[:expected.value_length], subject[:length]
+            )
 
     cdef int add(
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
@@ -564,6 +594,13 @@ cdef class PartitionSink(Sink):
         cdef const char* reason = NULL
         cdef const char* refusal
         if self.is_internal(subject, subject_length):
+            return 0
+        if self.is_private(subject, subject_length):
+            subject += self.private_length
+            subject_length -= self.private_length
+        elif self.header_size and self.private_length and is_plain_copy(
+            self.plain_data, subject, subject_length, payload, payload_length, self.header_size
+        ):
             return 0
         if now < self.last_timestamp <= now + SMALL_STEP_BACK:
             now = self.last_timestamp
@@ -610,6 +647,9 @@ cdef class PartitionSink(Sink):
                 status = add_conditional_headers(
                     payload - self.header_size, self.header_size, &self.headers, &conditions,
                 )
+                if self.leaves_answer(&conditions.stream, subject, subject_length):
+                    conditional = False
+                    envelope.inbox_length = 0
             elif envelope.headers <= MAX_NATS_HEADERS:
                 status = add_nats_headers(payload - self.header_size, self.header_size, &self.headers)
             if status == -2:

@@ -35,6 +35,7 @@ cdef class StreamRoute:
     paused or still opening: then a message would be lost, and the publisher has to wait. An `internal` stream only
     accepts messages of the servers, which do not use this route. `acked` says whether a message was acked since NATS
     last refused one. `sinks` has those of the partitions that this server leads, which may take messages directly.
+    With `plain`, NATS subscribers get plain copies, and the envelopes go to private subjects.
     """
 
     cdef readonly bytes name
@@ -43,10 +44,14 @@ cdef class StreamRoute:
     cdef readonly bint check_offsets
     cdef readonly bint internal
     cdef readonly dict sinks
+    cdef readonly PlainRoute plain
     cdef bint acked
     cdef uint8_t* flags  # of each partition; NULL as long as none has any
 
-    def __init__(self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False):
+    def __init__(
+        self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False, PlainRoute plain=None,
+    ):
+        self.plain = plain
         self.name = name
         self.subject = subject
         self.partitions = partitions
@@ -57,7 +62,7 @@ cdef class StreamRoute:
     def __dealloc__(self):
         free(self.flags)
 
-    cdef int partition_of(self, bytes subject) except -2:
+    cpdef int partition_of(self, bytes subject) except -2:
         """Return the partition with this subject, or -1."""
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(subject)
         cdef size_t length = len(self.subject)
@@ -564,6 +569,8 @@ cdef class PublishCall(Intake):
         cdef size_t full_subject = subject_length + suffix
         cdef size_t length
         cdef Field field
+        cdef PlainMessage plain
+        cdef Py_ssize_t block_size = 0
         if self.stream is not route.name and not self.silent:
             self.expect(route.name)
         inbox_length = 0 if self.silent else len(self.reply)
@@ -577,7 +584,12 @@ cdef class PublishCall(Intake):
             + request.headers_size + field_size(inbox_length) + field_size(request.correlation_length)
             + number_size(<uint64_t> request.policy) + numbered_size(&request.numbered)
         )
-        if length > self.upstream.max_message:
+        if route.plain is not None:
+            plain = PlainMessage(p, end, 5, request.value, request.value_length)
+            block_size = plain_block_size(&plain, PLAIN_MARK)
+            if block_size < 0:
+                return self.answer_error(request, ERROR_BAD_REQUEST, UNFIT_HEADER)
+        if max(length, block_size + request.value_length) > self.upstream.max_message:
             if not self.limit_checked:
                 self.too_large = True
                 return 1
@@ -586,9 +598,15 @@ cdef class PublishCall(Intake):
         if direct:
             b = &self.table.copies.data
             length += MARK_BYTES
-        if bytes_reserve(b, length + full_subject + PUB_OVERHEAD) < 0:
+        if block_size:  # first, so that NATS has the copy of each message that is stored through it
+            put_plain(b, route.subject, route.plain.mark, &plain, block_size)
+            if direct:
+                self.table.copies.added()
+        if bytes_reserve(b, length + full_subject + PUB_OVERHEAD + (len(route.plain.prefix) if block_size else 0)) < 0:
             raise MemoryError
         put(b, b"PUB ", 4)
+        if block_size:
+            route.plain.put_prefix(b, request.partition)
         start = b.length
         put(b, subject, subject_length)
         if suffix:

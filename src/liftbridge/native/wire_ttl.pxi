@@ -59,7 +59,7 @@ cdef inline bint is_never(const uint8_t* p) noexcept nogil:
 
 
 cdef int64_t parse_ttl(const uint8_t* p, size_t length) noexcept nogil:
-    """Return a TTL in ns, TTL_NONE for "never", or TTL_BAD if it is invalid or not above zero."""
+    """Return a TTL in ns, TTL_NONE for "never" or no value, or TTL_BAD if it is invalid or not above zero."""
     cdef const uint8_t* end
     cdef int64_t total = 0, unit
     cdef double part
@@ -71,7 +71,7 @@ cdef int64_t parse_ttl(const uint8_t* p, size_t length) noexcept nogil:
     while length and p[length - 1] == 32:
         length -= 1
     end = p + length
-    if length == 5 and is_never(p):
+    if length == 0 or (length == 5 and is_never(p)):
         return TTL_NONE
     if length and p[0] == c"+":
         p += 1

@@ -33,7 +33,8 @@ class Backup:
         self._path = path
         self._query = query
         self._identity: tuple[int, int, int] | None = None
-        self._partitions = query.chosen(range(self._count_partitions()))
+        self.partition_count = self._count_partitions()
+        self._partitions = query.chosen(range(self.partition_count))
 
     @contextmanager
     def _opened(self) -> Iterator[BinaryIO]:

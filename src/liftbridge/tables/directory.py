@@ -43,6 +43,7 @@ class DataDirectory:
         self._ranges: dict[PartitionFiles, range] = {}
         with _explained(path):
             directory, purged = _find(path, query.stream)
+            self.partition_count = len(purged)
             for number in query.chosen(purged):
                 if not (directory / str(number)).is_dir():
                     raise TableError(

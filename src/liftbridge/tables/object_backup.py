@@ -40,7 +40,8 @@ class ObjectBackup:
             text = f"{store} has no stream {query.stream!r}; it has {', '.join(manifest.streams) or 'none'}"
             raise NotFoundError(StatusCode.NOT_FOUND, text)
         definition = api_pb2.CreateStreamRequest.FromString(manifest.streams[query.stream].definition)
-        numbers = query.chosen(range(max(1, definition.partitions)))
+        self.partition_count = max(1, definition.partitions)
+        numbers = query.chosen(range(self.partition_count))
         stored = manifest.partitions.get(query.stream, {})
         self._partitions = [stored[number] for number in numbers if number in stored]
         for gap in manifest.gaps:

@@ -111,7 +111,10 @@ class ApiServicer(PublishServicer):
             )
         with trio.move_on_after(LEADERS_SECONDS):
             await self._readiness.wait(stream)
-        return api_pb2.CreateStreamResponse()
+        warnings = self._streams.answering.overlap_warnings(stream)
+        for warning in warnings:
+            logger.warning("%s", warning)
+        return api_pb2.CreateStreamResponse(warnings=warnings)
 
     async def DeleteStream(
         self, input_message: api_pb2.DeleteStreamRequest, request: Request

@@ -13,14 +13,14 @@ Tests: tests/server/test_server_stream_changes.py.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import trio
 
 from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.config.partition_settings import partition_settings
+from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import State
@@ -29,7 +29,7 @@ from liftbridge.broker.parts import Parts
 from liftbridge.broker.queues.dead_letters import extend_retention
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.model import Stream
+from liftbridge.metadata.model import Stream, StreamSettings
 from liftbridge.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.metadata.pausing import chosen_partitions
 from liftbridge.metadata.state import ClusterState
@@ -37,7 +37,7 @@ from liftbridge.metadata.stream_changes import edited
 from liftbridge.metadata.stream_operations import EditStream, Purge, PurgeStream
 from liftbridge.metadata.validation import check_edit_stream, check_more_subjects, check_purge_stream
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.quantities import INT64_MAX, MILLISECOND
+from liftbridge.quantities import INT64_MAX
 
 PLAN_PURGE = "streams.plan_purge"
 # How long a call waits for the leaders of the partitions.
@@ -73,11 +73,9 @@ class StreamAdmin:
         afterwards. The leaders have subscribed to new subjects then."""
         added, removed = tuple(request.add_subjects), tuple(request.remove_subjects)
         settings, reset = requested_settings(request.settings), requested_resets(request.reset)
-        if "dedup_window_ms" in reset and settings.dedup_window_ms is None:
-            # Each stream has its own, because streams of earlier versions have none.
-            window = self._config.streams.dedup_window // MILLISECOND
-            settings = replace(settings, dedup_window_ms=window)
-            reset = tuple(name for name in reset if name != "dedup_window_ms")
+        defaults = stored_defaults(self._config.streams).given()
+        stored = {name: defaults[name] for name in reset if name in defaults and name not in settings.given()}
+        settings, reset = replace(settings, **stored), tuple(name for name in reset if name not in stored)
 
         def operation(state: ClusterState) -> EditStream:
             stream = state.stream(request.stream)
@@ -87,17 +85,35 @@ class StreamAdmin:
             guarantees = self._controller.guarantees_of(after)
             return EditStream(stream.name, stream.stream_id, settings, reset, guarantees, added, removed)
 
+        if settings.nats_plain:
+            await self._subscribe_privately(operation)
         stream = await self._controller.change(operation)
         assert isinstance(stream, Stream), stream
         if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
-        if added or removed:
+        if added or removed or settings.nats_zero_suffix is not None:
             with trio.move_on_after(LEADERS_SECONDS):
                 await self._readiness.wait(stream)
         else:
             await self._wait_applied(stream)
         in_effect = settings_in_effect(stream, partition_settings(self._config, stream))
-        return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects)
+        may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
+        warnings = self._streams.answering.overlap_warnings(stream) if may_overlap else []
+        return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
+
+    async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStream]) -> None:
+        """Let the leaders subscribe to their private subjects, before an edit makes servers publish there."""
+        await self._controller.refresh()
+        state = self._controller.state
+        state.check(operation := edit(state))
+        stream = state.stream(operation.name)
+        if stream.settings.nats_plain is None:
+            off = StreamSettings(nats_plain=False)
+            await self._controller.propose(
+                EditStream(stream.name, stream.stream_id, off, (), stream.guarantees)
+            )
+            with trio.move_on_after(LEADERS_SECONDS):
+                await self._readiness.wait(stream)
 
     async def _wait_applied(self, stream: Stream) -> None:
         with trio.move_on_after(APPLIED_SECONDS):

@@ -40,6 +40,7 @@ class PartitionSettings:
     auto_pause_time: int
     auto_pause_disable_if_subscribers: bool
     excluded_subjects: str
+    namespace: str
     own: Collection[str]  # the settings that the stream has for itself
 
 
@@ -61,11 +62,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
         cleaner_interval=_cleaner_interval(server, own),
         max_message_bytes=config.clustering.replication_max_bytes,
         check_offsets=check_offsets,
-        nats_acks=(
-            not reserved
-            and not any(map(records_requests, stream.subjects))
-            and (server.nats_acks if own.nats_acks is None else own.nats_acks)
-        ),
+        nats_acks=has_nats_acks(config, stream),
         compact_partitions=own.compact_max_goroutines or server.compact_max_goroutines,
         auto_pause_time=_auto_pause_time(config, stream),
         auto_pause_disable_if_subscribers=(
@@ -75,16 +72,34 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
         ),
         # A wildcard at the beginning also matches what the servers of the cluster say to each other.
         excluded_subjects=f"{config.clustering.namespace}." if wildcard_first else "",
+        namespace=config.clustering.namespace,
         own=_own(server, own),
     )
 
 
+def has_nats_acks(config: Config, stream: Stream) -> bool:
+    """Whether a stream answers plain NATS messages."""
+    own = stream.settings.nats_acks
+    return (
+        (config.streams.nats_acks if own is None else own)
+        and stream.name not in RESERVED_NAMES
+        and not any(map(records_requests, stream.subjects))
+    )
+
+
+def stored_defaults(server: StreamsConfig) -> StreamSettings:
+    """The defaults that a stream stores, so that no setting of these ever becomes None again.
+
+    For streams of earlier versions, None means off. `plain_subjects.py` has the reason for `nats_plain`.
+    """
+    window = server.dedup_window // MILLISECOND
+    return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_zero_suffix=True)
+
+
 def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:
     """The settings that were chosen for a stream, and not copied from a server when it was created."""
-    given = own.given()
-    if given.get("dedup_window_ms") == server.dedup_window // MILLISECOND:
-        del given["dedup_window_ms"]
-    return tuple(given)
+    defaults = stored_defaults(server)
+    return tuple(name for name, value in own.given().items() if value != getattr(defaults, name))
 
 
 def in_effect(stream: Stream, settings: PartitionSettings) -> StreamSettings:
@@ -107,6 +122,8 @@ def in_effect(stream: Stream, settings: PartitionSettings) -> StreamSettings:
         encryption=log.encryption,
         dedup_window_ms=log.dedup_window_ns // MILLISECOND,
         nats_acks=settings.nats_acks,
+        nats_plain=bool(stream.settings.nats_plain),
+        nats_zero_suffix=bool(stream.settings.nats_zero_suffix),
         compression=log.compression,
         sync_policy=settings.sync_policy,
     )

@@ -35,7 +35,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import trio
 
@@ -519,12 +519,16 @@ class Controller:
                 more_subjects=more_subjects,
             )
             operation = replace(operation, mirror=mirror)
-            if settings.dedup_window_ms is not None or not self._dedup_window_ms:
-                return operation
-            # The stream keeps the default, because earlier streams have none.
-            complete = replace(settings, dedup_window_ms=self._dedup_window_ms)
-            whole = replace(operation, settings=complete)
-            return whole if state.permits(whole) else operation
+            # The stream stores these defaults, because for earlier streams no value means off.
+            defaults: dict[str, Any] = {
+                "dedup_window_ms": self._dedup_window_ms,
+                "nats_zero_suffix": partitions > 1 and not is_copy,
+            }
+            for setting, value in defaults.items():
+                if value and getattr(settings, setting) is None:
+                    complete = replace(operation, settings=replace(operation.settings, **{setting: value}))
+                    operation = complete if state.permits(complete) else operation
+            return operation
 
         return _stream(await self.change(creation))
 

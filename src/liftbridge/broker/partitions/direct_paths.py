@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import secrets
 
-from liftbridge._wire import DirectPath, PartitionSink, RouteTable
+from liftbridge._wire import DirectPath, PartitionSink, PlainRoute, RouteTable
 from liftbridge.broker.partitions.copies import Copies
 from liftbridge.metadata.features import MARKS_LEVEL
 from liftbridge.metadata.model import Stream
@@ -53,7 +53,7 @@ class DirectPaths:
 
     def stream_changed(self, stream: Stream) -> None:
         """Note a stream of the cluster that is new, or has more partitions or other subjects."""
-        self._index.put(stream.name, stream.subjects, len(stream.partitions))
+        self._index.put_stream(stream)
         self._only.clear()
 
     def stream_deleted(self, name: str) -> None:
@@ -74,6 +74,13 @@ class DirectPaths:
     def recorders(self, subject: str) -> list[str]:
         """Return the names of the streams that record a subject."""
         return sorted({name for name, _ in self._index.recorders(subject)})
+
+    def plain_recorders(self, subject: str) -> list[tuple[PlainRoute, int]]:
+        """Return the route and the id of each partition with `nats-plain` that records a subject."""
+        found = (
+            (self._routes.get(name.encode()), each) for name, each in set(self._index.recorders(subject))
+        )
+        return [(route.plain, each) for route, each in found if route is not None and route.plain is not None]
 
     def add(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
         """Give the sink of a leader a path. In a load-balance group, NATS chooses who stores a message."""

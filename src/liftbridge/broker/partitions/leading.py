@@ -139,6 +139,10 @@ class Leading(Role):
         if self.ended:
             return
         texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
+        for subject in self._data.stream.zero_subjects:
+            texts.pop(
+                subject, None
+            )  # permissions written for earlier versions lack it; the connection logs it
         first = texts.pop(self._subject, "")
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
         problems = self._data.problems

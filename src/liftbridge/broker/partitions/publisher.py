@@ -30,10 +30,12 @@ from liftbridge._wire import (
     PublishCall,
     RouteTable,
     decode_ack_envelope,
+    encode_plain_copy,
     encode_publish_envelope,
 )
 from liftbridge.broker.partitions.copies import Copies
 from liftbridge.broker.partitions.direct_paths import DirectPaths
+from liftbridge.broker.partitions.plain_subjects import private_prefix
 from liftbridge.metadata.validation import shown
 from liftbridge.nats.connection import NatsConnection
 from liftbridge.nats.connection import NatsPermissionError as NatsPermissionError
@@ -252,12 +254,12 @@ class Publisher:
             await left.wait()
         await self.connection.flush()
 
-    async def _send(self, subject: str, payload: bytes) -> None:
+    async def _send(self, subject: str, commands: bytes) -> None:
         left = trio.Event()
         self._sending.add(left)
         try:
             self.copies.send()
-            await self.connection.send(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
+            await self.connection.send(commands)
             self.paths.close(subject)
         finally:
             self._sending.discard(left)
@@ -286,17 +288,38 @@ class Publisher:
 
         Raises PublishRefusedError if it is too large for NATS, and NatsUnavailableError.
         """
-        payload = encode_publish_envelope(message.SerializeToString())
-        if len(payload) > self.connection.max_payload:
+        commands, size = self._encode(subject, message)
+        if size > self.connection.max_payload:
             await self.connection.check_max_payload()  # it may have been raised
-        if len(payload) > self.connection.max_payload:
+        if size > self.connection.max_payload:
             raise PublishRefusedError(
-                f"the message takes {len(payload)} bytes with its envelope, NATS accepts "
+                f"the message takes {size} bytes with its envelope, NATS accepts "
                 f"{self.connection.max_payload} (max_payload)"
             )
         await ready()
-        await self._send(subject, payload)
-        return len(payload)
+        await self._send(subject, commands)
+        return size
+
+    def _encode(self, subject: str, message: api_pb2.Message) -> tuple[bytes, int]:
+        """Return the NATS commands that publish a message, and the size of the largest."""
+        serialized = message.SerializeToString()
+        envelope, public = encode_publish_envelope(serialized), subject.encode()
+        route = self.routes.get(message.stream.encode())
+        if route is None:
+            plain, copy_subject = self.paths.plain_recorders(subject), public
+        else:
+            plain = [] if route.plain is None else [(route.plain, route.partition_of(public))]
+            copy_subject = route.subject
+        copy, size = b"", 0
+        if plain:
+            marks = b"".join(each.mark for each, _ in plain)
+            try:
+                copy, size = encode_plain_copy(copy_subject, marks, serialized, message.value)
+            except ValueError as error:
+                raise PublishRefusedError(str(error)) from error
+        subjects = [private_prefix(*each) + public for each in plain] or [public]
+        commands = (b"PUB %s %d\r\n%s\r\n" % (each, len(envelope), envelope) for each in subjects)
+        return b"".join([copy, *commands]), max(size, len(envelope))
 
     async def publish_and_wait(
         self, subject: str, message: api_pb2.Message, ready: Ready = no_wait

@@ -27,9 +27,11 @@ from liftbridge._wire import AckRouter, Counts, PartitionSink, copy_mark
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Cause, Problem, log_problem
+from liftbridge.broker.partitions.answering_streams import AnsweringStreams
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.direct_paths import DirectPaths
 from liftbridge.broker.partitions.ingest import Ingest
+from liftbridge.broker.partitions.plain_subjects import plain_route, private_prefix
 from liftbridge.broker.partitions.problems import Problems
 from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.partitions.role import Role
@@ -69,6 +71,7 @@ class Services(NamedTuple):
         paths: let these calls store messages directly.
         spawn: starts a task that may outlive the partition.
         writable_subjects: on these, a read-only partition leaves the answer to another stream.
+        answering: a partition also leaves it to the stream that a publisher expects.
         clock: returns ns since the epoch.
     """
 
@@ -82,6 +85,7 @@ class Services(NamedTuple):
     repairer: Repairer
     held_messages: HeldMessages
     writable_subjects: WritableSubjects
+    answering: AnsweringStreams
     clock: Callable[[], int] = time.time_ns
 
 
@@ -384,10 +388,17 @@ class ReplicaLog:
 
     def adjust(self, reception: Reception) -> None:
         """Let subscriptions follow the current subjects of the stream."""
-        reception.sink.json_name = self.json_name
+        sink, subjects = reception.sink, self.stream.partition_subjects(self.model.id)
+        sink.json_name = self.json_name
+        if sink.json_name:
+            sink.is_answered_by = partial(self.services.answering.is_answered_by, self.stream.group)
+        if (route := plain_route(self.settings.namespace, self.stream)) is not None:
+            prefix = private_prefix(route, self.model.id)
+            sink.receive_privately(prefix, route.mark)
+            subjects += (f"{prefix.decode()}>",)
         if self.settings.excluded_subjects:  # it stays, for messages of a removed subject on their way
-            reception.sink.skip_subjects(self.settings.excluded_subjects.encode())
-        reception.set_subjects(self.stream.partition_subjects(self.model.id))
+            sink.skip_subjects(self.settings.excluded_subjects.encode())
+        reception.set_subjects(subjects)
 
     def send_refusals(self, sink: PartitionSink) -> None:
         """Send the negative acks of a sink, unless another stream stores what this partition refuses."""

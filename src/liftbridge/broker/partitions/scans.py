@@ -53,7 +53,7 @@ def _shared_turns() -> _Turns:
         return _turns.get()
 
 
-def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions) -> Scan | None:
+def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: int) -> Scan | None:
     """Return the scan for a request, or None if it has no filter. Raises RpcFailedError."""
     if not (request.subjects or request.keys or request.headers or request.headerNames or request.newestOnly):
         return None
@@ -63,7 +63,8 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions) -> Scan | No
         wanted = Filter.of_request(request)
     except ValueError as error:
         raise rpc_error(StatusCode.INVALID_ARGUMENT, str(error)) from error
-    scan = Scan(wanted, reports=request.reportSkipped, newest_only=request.newestOnly)
+    partition = request.partition if partitions > 1 else None
+    scan = Scan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
     if request.newestOnly:
         # The answer must be the same before and after compaction: an older value must not come back.
         by_key = options.compact and bool(wanted.keys) and b"" not in wanted.keys
@@ -84,8 +85,10 @@ class Scan:
     CONFIRMATION = ((CONFIRMED, "1"),)
     """The metadata of the response."""
 
-    def __init__(self, wanted: Filter, *, reports: bool, newest_only: bool = False) -> None:
-        self.only = RecordFilter(*wanted.encoded())
+    def __init__(
+        self, wanted: Filter, partition: int | None = None, *, reports: bool, newest_only: bool = False
+    ) -> None:
+        self.only = RecordFilter(*wanted.encoded(partition))
         self.search = Search(self.only, skips=bool(wanted.subjects or wanted.keys))
         self.slow = self.only.comparisons > _MAX_LOOP_COMPARISONS
         self.newest_only = newest_only

@@ -45,12 +45,14 @@ from liftbridge.broker.config.partition_settings import PartitionSettings, parti
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
 from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.partitions.answering_streams import AnsweringStreams
 from liftbridge.broker.partitions.auto_pause import AutoPause
 from liftbridge.broker.partitions.cleaner import Cleaner
 from liftbridge.broker.partitions.direct_paths import DirectPaths
 from liftbridge.broker.partitions.eraser import Eraser
 from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.partition import LOST, Partition, State
+from liftbridge.broker.partitions.plain_subjects import plain_route
 from liftbridge.broker.partitions.replica_log import Services
 from liftbridge.broker.partitions.supervisor import Supervisor
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
@@ -98,7 +100,7 @@ class _LocalStream:
         removing: for each replica that was moved away, an event that is set when its files are handled.
         complete: set when all partitions were created.
         resume_all: a publish to any partition resumes those that are paused, so publishers have to ask.
-        more_subjects: those of the stream when its route was made.
+        subjects: those of partition 0 when the route was made.
     """
 
     name: bytes
@@ -108,7 +110,7 @@ class _LocalStream:
     complete: trio.Event = field(default_factory=trio.Event)
     deleted: bool = False
     resume_all: bool = False
-    more_subjects: tuple[str, ...] = ()
+    subjects: tuple[str, ...] = ()
 
     def has(self, partition: Partition) -> bool:
         """Whether a partition is neither deleted nor replaced by a new object."""
@@ -176,6 +178,7 @@ class Streams:
         self._space = space
         self._autopause = autopause
         self._repairer = repairer
+        self.answering = AnsweringStreams(state, config)
         self._services = Services(
             ingest,
             acks,
@@ -187,6 +190,7 @@ class Streams:
             repairer,
             held_messages,
             WritableSubjects(state),
+            self.answering,
         )
         self._paths = paths
         self._published = published
@@ -377,14 +381,16 @@ class Streams:
         settings = partition_settings(self._config, stream)
         if local is None:
             local = self._local[stream.stream_id] = _LocalStream(stream.name.encode())
-        route = self.routes.get(local.name)
+        route, subjects = self.routes.get(local.name), stream.partition_subjects(0)
+        is_plain = bool(stream.settings.nats_plain) and stream.mirror is None
         if (
             route is None
             or route.partitions != len(stream.partitions)
             or route.check_offsets != settings.check_offsets
-            or local.more_subjects != stream.more_subjects
+            or local.subjects != subjects
+            or (route.plain is not None) != is_plain
         ):
-            local.more_subjects = stream.more_subjects
+            local.subjects = subjects
             self._paths.stream_changed(stream)
             # Calls with the old route look it up again. The partitions are marked below.
             self.routes.put(
@@ -394,6 +400,7 @@ class Streams:
                     len(stream.partitions),
                     settings.check_offsets,
                     internal=stream.name in RESERVED_NAMES,
+                    plain=plain_route(settings.namespace, stream) if is_plain else None,
                 )
             )
             if self._nursery is not None and len(stream.partitions) > PARTITIONS_PER_SLICE:
@@ -469,7 +476,7 @@ class Streams:
                 before, purged = partition.stream, partition.model.purged
                 leads = self._leads(model) or partition.leads_alone(model)
                 affected = partition.apply_metadata(stream, model, leads)
-                if (stream.settings, stream.more_subjects) != (before.settings, before.more_subjects):
+                if stream.settings != before.settings or _has_other_subjects(stream, before):
                     self._apply_settings(partition, settings)
                 if model.purged != purged:
                     self._cleaner.hasten(partition)
@@ -838,3 +845,7 @@ def _most_open_files() -> int:
         soft = hard
     unlimited = soft == resource.RLIM_INFINITY
     return MOST_AWAKE_LOGS if unlimited else min(MOST_AWAKE_LOGS, int(soft * SHARE_OF_FILES))
+
+
+def _has_other_subjects(stream: Stream, before: Stream) -> bool:
+    return stream.partition_subjects(0) != before.partition_subjects(0)

@@ -95,7 +95,8 @@ async def resolve(
     partition: Partition, request: api_pb2.SubscribeRequest, *, report_gaps: bool = False
 ) -> Range:
     """Return the range for a request. Raises RpcFailedError."""
-    replica, scan = request.readISRReplica, scan_of(request, partition.settings.log)
+    replica = request.readISRReplica
+    scan = scan_of(request, partition.settings.log, len(partition.stream.partitions))
     try:
         start = await _start(partition, request)
         if not _may_be_read(partition, replica=replica):

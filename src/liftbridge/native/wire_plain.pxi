@@ -1,0 +1,176 @@
+# Plain copies: what NATS subscribers get of a message that was published through gRPC to a stream with the setting
+# `nats-plain`. Included by _wire.pyx.
+#
+# Such a message is sent twice. Its envelope goes to a private subject of its partition, which ends with the subject to
+# store (broker/partitions/plain_subjects.py). Its value and headers go to the public subject, with one more header:
+#
+#   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>
+#
+# The stream drops what has this header, because it stores the envelope. The checksum keeps a message that a subscriber
+# has published with the headers of a received one from being dropped as well.
+
+cdef extern from "string.h" nogil:
+    void* memmem(const void* data, size_t length, const void* wanted, size_t wanted_length)
+
+cdef enum:
+    PLAIN_MARK = 55       # the line break before the header, its name, and its value up to the checksum
+    PLAIN_CHECKSUM = 8
+    PLAIN_BLOCK = 12      # the version line and the end of a header block
+
+cdef bytes UNFIT_HEADER = (
+    b"the header of a message for a stream with nats-plain has to be valid in NATS: its name cannot be empty or "
+    b"contain a colon or a space, and its value cannot contain a line break"
+)
+
+
+@cython.final
+cdef class PlainRoute:
+    """How messages reach a stream with `nats-plain`.
+
+    Arguments:
+        prefix: with which the private subjects begin. The number of the partition follows.
+    """
+
+    cdef readonly bytes prefix
+    cdef readonly bytes mark
+
+    def __init__(self, bytes prefix not None, bytes stream_id not None):
+        self.prefix = prefix
+        self.mark = b"\r\nLiftbridge-Copy-Of: %s:" % stream_id.hex().encode()
+        assert len(self.mark) == PLAIN_MARK, "a stream is named by its UUID"
+
+    cdef void put_prefix(self, Bytes* b, size_t partition) noexcept:
+        put(b, PyBytes_AS_STRING(self.prefix), len(self.prefix))
+        put_decimal(b, partition)
+        put_byte(b, c".")
+
+
+cdef struct PlainMessage:
+    const uint8_t* fields  # of a serialized protobuf message
+    const uint8_t* end
+    uint64_t headers_field
+    const uint8_t* value
+    size_t value_length
+
+
+cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t* p, NatsHeader* header) noexcept nogil:
+    """Find the next header from `p` on that subscribers get. Returns its end, or NULL if there is none."""
+    cdef Field entry, field
+    cdef const uint8_t* inner
+    while p != NULL and p < message.end:
+        p = get_field(p, message.end, &entry)
+        if p == NULL or entry.number != message.headers_field or entry.wire != 2:
+            continue
+        header.name = header.value = inner = entry.data
+        header.name_length = header.value_length = 0
+        while inner != NULL and inner < p:
+            inner = get_field(inner, p, &field)
+            if inner != NULL and field.wire == 2 and field.number == 1:
+                header.name, header.name_length = field.data, field.length
+            elif inner != NULL and field.wire == 2 and field.number == 2:
+                header.value, header.value_length = field.data, field.length
+        if not (
+            header_is(header.name, header.name_length, b"subject", 7)
+            or header_is(header.name, header.name_length, b"reply", 5)
+            or header_is(header.name, header.name_length, b"Liftbridge-Copy-Of", 18)
+        ):
+            return p
+    return NULL
+
+
+cdef Py_ssize_t plain_block_size(const PlainMessage* message, size_t marks_length) noexcept nogil:
+    """Return the size of the header block of the plain copy, or -1 if NATS cannot represent a header."""
+    cdef NatsHeader header
+    cdef size_t i
+    cdef size_t size = PLAIN_BLOCK + marks_length // PLAIN_MARK * (PLAIN_MARK + PLAIN_CHECKSUM)
+    cdef const uint8_t* p = next_plain_header(message, message.fields, &header)
+    while p != NULL:
+        for i in range(header.name_length):
+            if header.name[i] <= 32 or header.name[i] == c":":
+                return -1
+        if (
+            header.name_length == 0 or memchr(header.value, 13, header.value_length) != NULL
+            or memchr(header.value, 10, header.value_length) != NULL
+        ):
+            return -1
+        size += header.name_length + header.value_length + 4
+        p = next_plain_header(message, p, &header)
+    return size
+
+
+cdef void plain_checksum(
+    uint8_t* digits, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
+) noexcept nogil:
+    cdef uint32_t crc = crc32c_update(crc32c_update(0, subject, subject_length), value, value_length)
+    cdef const char* alphabet = b"0123456789abcdef"
+    cdef int i
+    for i in range(PLAIN_CHECKSUM):
+        digits[i] = alphabet[(crc >> (28 - 4 * i)) & 15]
+
+
+cdef int put_plain(Bytes* b, bytes subject, bytes marks, const PlainMessage* message, size_t block_size) except -1:
+    """Append the HPUB command of a plain copy. `marks` are those of the streams that get its envelope."""
+    cdef NatsHeader header
+    cdef uint8_t checksum[PLAIN_CHECKSUM]
+    cdef const uint8_t* name = <const uint8_t*> PyBytes_AS_STRING(subject)
+    cdef const uint8_t* p = next_plain_header(message, message.fields, &header)
+    cdef size_t i
+    if bytes_reserve(b, len(subject) + block_size + message.value_length + 64) < 0:
+        raise MemoryError
+    plain_checksum(checksum, name, len(subject), message.value, message.value_length)
+    put(b, b"HPUB ", 5)
+    put(b, name, len(subject))
+    put_byte(b, 32)
+    put_decimal(b, block_size)
+    put_byte(b, 32)
+    put_decimal(b, block_size + message.value_length)
+    put(b, b"\r\nNATS/1.0", 10)
+    while p != NULL:
+        put(b, b"\r\n", 2)
+        put(b, header.name, header.name_length)
+        put(b, b": ", 2)
+        put(b, header.value, header.value_length)
+        p = next_plain_header(message, p, &header)
+    for i in range(<size_t> len(marks) // PLAIN_MARK):
+        put(b, PyBytes_AS_STRING(marks) + i * PLAIN_MARK, PLAIN_MARK)
+        put(b, checksum, PLAIN_CHECKSUM)
+    put(b, b"\r\n\r\n", 4)
+    put(b, message.value, message.value_length)
+    put(b, b"\r\n", 2)
+    return 0
+
+
+def encode_plain_copy(bytes subject, bytes marks, bytes message, bytes value) -> tuple[bytes, int]:
+    """Return the HPUB command for a serialized `Message` with this value, and the size that NATS limits.
+
+    Raises ValueError if NATS cannot represent a header.
+    """
+    cdef PlainMessage plain
+    cdef Bytes command
+    plain.fields = <const uint8_t*> PyBytes_AS_STRING(message)
+    plain.end = plain.fields + len(message)
+    plain.headers_field = 9
+    plain.value = <const uint8_t*> PyBytes_AS_STRING(value)
+    plain.value_length = len(value)
+    cdef Py_ssize_t block_size = plain_block_size(&plain, len(marks))
+    if block_size < 0:
+        raise ValueError(UNFIT_HEADER.decode())
+    bytes_init(&command)
+    try:
+        put_plain(&command, subject, marks, &plain, block_size)
+        return bytes_take(&command), block_size + len(value)
+    finally:
+        bytes_free(&command)
+
+
+cdef bint is_plain_copy(
+    const uint8_t* mark, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
+    size_t block_size,
+) noexcept nogil:
+    """Return whether a NATS message is a plain copy with this mark. Its header block precedes its value."""
+    cdef uint8_t checksum[PLAIN_CHECKSUM]
+    cdef const uint8_t* found = <const uint8_t*> memmem(value - block_size, block_size, mark, PLAIN_MARK)
+    if found == NULL or value - found < PLAIN_MARK + PLAIN_CHECKSUM:
+        return False
+    plain_checksum(checksum, subject, subject_length, value, value_length)
+    return memcmp(found + PLAIN_MARK, checksum, PLAIN_CHECKSUM) == 0
