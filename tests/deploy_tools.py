@@ -19,6 +19,11 @@ FROM = {
     "debootstrap": "apt install debootstrap",
     "systemd-nspawn": "apt install systemd-container",
     "buildah": "apt install buildah",
+    "nginx": "apt install nginx",
+    "haproxy": "apt install haproxy",
+    "go": "apt install golang",
+    "npm": "apt install npm",
+    "grpcurl": "conda install -c conda-forge grpcurl",
     "ip": "apt install iproute2",
 }
 LONG_TESTS = "LIFTBRIDGE_TEST_LONG_SCENARIOS"
@@ -30,7 +35,7 @@ long_test = pytest.mark.skipif(
 def program(name):
     """The path of a program. Skips the test if there is none."""
     beside = Path(sys.executable).with_name(name)
-    found = str(beside) if beside.is_file() else shutil.which(name)
+    found = str(beside) if beside.is_file() else shutil.which(name) or shutil.which(name, path="/usr/sbin")
     if found is None:
         pytest.skip(f"{name} is not installed: {FROM[name]}")
     return found

@@ -27,6 +27,7 @@ from liftbridge.proto import cluster_pb2 as cluster
 from liftbridge.proto import health_pb2 as health
 from liftbridge.proto import internal_pb2 as internal
 from liftbridge.proto import queue_pb2 as queue
+from liftbridge.proto import reflection_pb2 as reflection
 
 OK = grpc.StatusCode.OK
 DENIED = grpc.StatusCode.PERMISSION_DENIED
@@ -35,6 +36,7 @@ IMPOSSIBLE = grpc.StatusCode.FAILED_PRECONDITION
 NO_CONNECTION = grpc.StatusCode.UNAVAILABLE
 
 QUEUE = {"stream": "s", "group": "g"}
+LIST_SERVICES = reflection.ServerReflectionRequest(list_services="")
 CONSUMER = {"groupId": "g", "consumerId": "c"}
 
 
@@ -213,6 +215,8 @@ ROWS = {
     ),
     "/grpc.health.v1.Health/Check": Row(health.HealthCheckRequest()),
     "/grpc.health.v1.Health/Watch": Row(health.HealthCheckRequest()),
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Row(LIST_SERVICES),
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Row(LIST_SERVICES),
     # Everybody may ask for the id of the cluster. For links, the certificate has to be that of a server.
     "/liftbridge.Peers/Cluster": Row(internal.PeerHello(version=1, wanted="one", nonce=bytes(32))),
     "/liftbridge.Peers/Control": Row(internal.PeerHello(), status=STRANGER),
@@ -279,7 +283,7 @@ class Client:
         try:
             if not method.server_streaming:
                 channel.unary_unary(path)(data, timeout=TIMEOUT, metadata=self.metadata)
-            elif method.name == "Work":
+            elif method.name in ("Work", "ServerReflectionInfo"):
                 list(channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata))
             elif method.client_streaming:
                 (answer,) = channel.stream_stream(path)(iter([data]), timeout=TIMEOUT, metadata=self.metadata)

@@ -1,6 +1,6 @@
 """The service grpc.health.v1.Health: tells load balancers and orchestrators whether the API is available.
 
-`proto.API` and the empty name, which means the server, are SERVING from the end of the start until the
+All services and the empty name, which means the server, are SERVING from the end of the start until the
 beginning of the shutdown. The port is open earlier, for other servers. Watchers hear of the shutdown before
 their calls end. Otherwise a load balancer would only see a broken call, and try again here.
 
@@ -15,8 +15,7 @@ from liftbridge.proto import health_grpc, health_pb2
 
 from .context import Request
 from .errors import StatusCode, rpc_error
-
-API_SERVICE = "proto.API"
+from .reflection import SERVICES
 
 Serving = health_pb2.HealthCheckResponse.ServingStatus
 
@@ -52,7 +51,7 @@ class HealthServicer(health_grpc.HealthServicer):
             self._notified = trio.Event()
 
     def _status(self, service: str) -> Serving:
-        if service not in ("", API_SERVICE):
+        if service and service not in SERVICES:
             return health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
         if self._serving:
             return health_pb2.HealthCheckResponse.SERVING

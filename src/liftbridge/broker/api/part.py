@@ -48,6 +48,7 @@ from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.replication.part import Replication
 from liftbridge.exposition import Families
 from liftbridge.nats.connection import NatsPermissionError
+from liftbridge.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
 
 # The time limits of a stop: for reporting the health status, and for open calls.
 TELL_HEALTH_SECONDS = 1.0
@@ -155,6 +156,7 @@ class Api(Part):
         )
         if authorizer is not None:
             authorizer.changed = streams.routes.touch
+        self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
         self._connections.rpc.add(
             [self._clients, operators, workers], guard=None if authorizer is None else authorizer.admit
         )
