@@ -78,19 +78,18 @@ def test_every_server_lists_all_servers(shared):
         assert {(each.id, each.host, each.port) for each in metadata(server.api()).brokers} == addresses
 
 
-def test_follower_names_the_leader(shared):
-    api = shared.any_api()
-    name = create(api, replicationFactor=3)
+def test_follower_names_the_leader_to_the_python_client(shared):
+    name = create(shared.any_api(), replicationFactor=3)
     leader = shared.leader_of(name)
     for server in shared.all:
         if server is not leader:
-            call = server.api().Subscribe(api_pb2.SubscribeRequest(stream=name), timeout=TIMEOUT)
+            api = server.api(**{"grpc.primary_user_agent": "liftbridge-python"})
+            call = api.Subscribe(api_pb2.SubscribeRequest(stream=name), timeout=TIMEOUT)
             with refused(grpc.StatusCode.FAILED_PRECONDITION, "Server not partition leader"):
                 next(call)
+            request = api_pb2.FetchPartitionMetadataRequest(stream=name)
             with refused(grpc.StatusCode.FAILED_PRECONDITION, f"'{leader.server_id}' leads"):
-                server.api().FetchPartitionMetadata(
-                    api_pb2.FetchPartitionMetadataRequest(stream=name), timeout=TIMEOUT
-                )
+                api.FetchPartitionMetadata(request, timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize("policy", ["always", "never"])
@@ -261,8 +260,7 @@ def test_in_sync_replica_can_be_read_on_request(shared):
             assert [next(call).value for _ in wanted] == wanted[::-1]
             call.cancel()
         else:
-            with refused(grpc.StatusCode.FAILED_PRECONDITION, "Server not partition leader"):
-                next(server.api().Subscribe(request, timeout=TIMEOUT))
+            assert values(server.api(), name, 100, readISRReplica=True) == wanted, "it is forwarded"
     follower = next(shared.named(each) for each in isr if shared.named(each) is not shared.leader_of(name))
     group = api_pb2.Consumer(groupId="g", consumerId="c")
     request = api_pb2.SubscribeRequest(stream=name, readISRReplica=True, consumer=group)

@@ -54,9 +54,6 @@ def test_jobs_keep_their_state_when_leaders_are_frozen_and_killed(tmp_path):
         create(api, "s", replicationFactor=3)
         publish_many(api, "s", [b"x"] * 8, ackPolicy=api_pb2.ALL)
         first = servers.leader_of("s")
-        with refused(grpc.StatusCode.FAILED_PRECONDITION, "Server not partition leader"):
-            Worker(next(server for server in servers.all if server is not first).api(), "s")
-
         with Worker(first.api(), "s", 5, worker="w") as old:
             old.jobs(5)
             old.settle(start=[2], done=[1], reject=[pb.Failure(offset=0)], credit=0)

@@ -34,6 +34,8 @@ def _area(name: str, *rows: tuple[str, ...]) -> list[Row]:
     return [Row(name, *row) for row in rows]
 
 
+_FORWARDED = "[forwarded](cluster.md#one-address), where the original answers `FAILED_PRECONDITION`"
+
 STREAMS = _area(
     "Streams and partitions",
     ("Create a stream", "1.0", "create; `FetchMetadata` lists name, subject, creation time"),
@@ -224,7 +226,7 @@ SUBSCRIBING = _area(
         "",
         "field 12 of `SubscribeRequest`; ends with `RESOURCE_EXHAUSTED`",
     ),
-    ("Wrong leader refused", "1.0", "subscribe on a follower: `FAILED_PRECONDITION`"),
+    ("Subscribe at any server", "1.0", "a follower delivers the leader's subscription", "", _FORWARDED),
 )
 
 METADATA = _area(
@@ -265,7 +267,7 @@ METADATA = _area(
         "1.3",
         "none: -1; set 5, fetch 5; set 3, fetch 3; the same after a restart; off: `INTERNAL`",
     ),
-    ("Cursor routing", "1.3", "only the leader of the cursor's partition accepts"),
+    ("Cursor routing", "1.3", "the CRC-32 of the key selects the partition, at any server", "", _FORWARDED),
     (
         "Cursors replication factor",
         "1.8",
@@ -357,7 +359,7 @@ SEVERAL = _area(
     ("Only committed messages of several servers", "1.0", "messages that followers lack are not delivered"),
     ("Read from a replica of several servers", "1.0", "subscribe on a follower that is in sync"),
     ("Cluster metadata of several servers", "1.0", "three brokers, the same answer from each"),
-    ("Partition metadata of several servers", "1.3", "a follower: `FAILED_PRECONDITION`"),
+    ("Partition metadata of several servers", "1.3", "a follower returns that of the leader", "", _FORWARDED),
 )
 
 OPERATIONS = _area(
@@ -482,10 +484,11 @@ REFUSED = (
 # Statuses that test_statuses.py has no entry for.
 NEEDS_A_CLUSTER: list[str] = [
     "any metadata operation, `no known metadata leader`: `INTERNAL`",
-    "Subscribe, `Server not partition leader`: `FAILED_PRECONDITION`",
-    "SetCursor and FetchCursor, of a partition that another server leads: `FAILED_PRECONDITION`",
-    "FetchPartitionMetadata, of a partition that another server leads: `FAILED_PRECONDITION`",
-    "FetchConsumerGroupAssignments, another coordinator: `FAILED_PRECONDITION`",
+    "Subscribe, SetCursor, FetchCursor and FetchPartitionMetadata, `Server not partition leader`: "
+    "`FAILED_PRECONDITION`. Unlike the original, only if the call is not [forwarded](cluster.md#one-address)",
+    "FetchConsumerGroupAssignments, another coordinator: `FAILED_PRECONDITION`, likewise only if the call is "
+    "not forwarded",
+    "a forwarded call whose leader or coordinator cannot be reached: `UNAVAILABLE`",
     "Subscribe with `readISRReplica` and a group, not the leader: `INVALID_ARGUMENT`",
     "any metadata operation whose forwarding or commit failed or timed out: `INTERNAL`",
 ]

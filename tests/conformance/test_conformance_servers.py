@@ -12,7 +12,6 @@ from conformance_calls import (
     INTERNAL,
     INVALID,
     NOTHING_SECONDS,
-    REFUSED,
     TIMEOUT,
     Api,
     api_pb2,
@@ -149,12 +148,11 @@ def test_read_from_a_replica_of_several_servers(three):
         assert values(found) == [b"%d" % number for number in range(10)]
 
 
-def test_wrong_leader_refused(three):
+def test_subscribe_at_any_server(three):
     name = create(Api(three[0]), replicationFactor=3)
     _, followers = leader_and_followers(three, name)
     for follower in followers:
-        with refused(REFUSED):
-            first_answer(Api(follower), name)
+        assert first_answer(Api(follower), name) == api_pb2.Message()
 
 
 def test_cluster_metadata_of_several_servers(three):
@@ -182,27 +180,20 @@ def test_partition_metadata_of_several_servers(three):
     publish(Api(leader), name, b"x", ackPolicy=api_pb2.ALL)
     assert partition_metadata(Api(leader), name).newestOffset == 0
     for follower in followers:
-        with refused(REFUSED):
-            partition_metadata(Api(follower), name)
+        assert partition_metadata(Api(follower), name).newestOffset == 0
 
 
 def test_cursor_routing(cluster):
     three = cluster(3, {"cursors.stream.partitions": 6})
     api = Api(three[0])
-    cursors = partitions(api, "__cursors")
     name = create(api)
     for number in range(6):
-        key = f"c{number},{name},0".encode()
-        leader = cursors[zlib.crc32(key) % 6].leader
+        place = zlib.crc32(f"c{number},{name},0".encode()) % 6
+        before = partition_metadata(api, "__cursors", place).newestOffset
+        set_cursor(Api(three[number % 3]), f"c{number}", number, name)
+        assert partition_metadata(api, "__cursors", place).newestOffset > before
         for server in three.all:
-            if server.server_id == leader:
-                set_cursor(Api(server), f"c{number}", number, name)
-                assert fetch_cursor(Api(server), f"c{number}", name) == number
-            else:
-                with refused(REFUSED):
-                    set_cursor(Api(server), f"c{number}", number, name)
-                with refused(REFUSED):
-                    fetch_cursor(Api(server), f"c{number}", name)
+            assert fetch_cursor(Api(server), f"c{number}", name) == number
 
 
 def test_coordinator_fail_over(three):

@@ -42,6 +42,9 @@ from liftbridge.user_text import composition_hint
 CURSORS = "__cursors"
 """The stream that stores the cursors."""
 
+UNREACHABLE = "liftbridge-unreachable"
+"""Metadata with the id of a server that the client cannot reach. It asks to forward calls for that one."""
+
 _T = TypeVar("_T")
 _LONGEST_PAUSE = 1.0
 _LONGEST_DOUBT = 1.0

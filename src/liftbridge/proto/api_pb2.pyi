@@ -245,16 +245,18 @@ class FetchMetadataRequest(_message.Message):
     def __init__(self, streams: _Optional[_Iterable[str]] = ..., groups: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class FetchMetadataResponse(_message.Message):
-    __slots__ = ("brokers", "streamMetadata", "groupMetadata", "producerNumbers")
+    __slots__ = ("brokers", "streamMetadata", "groupMetadata", "producerNumbers", "forwardsCalls")
     BROKERS_FIELD_NUMBER: _ClassVar[int]
     STREAMMETADATA_FIELD_NUMBER: _ClassVar[int]
     GROUPMETADATA_FIELD_NUMBER: _ClassVar[int]
     PRODUCERNUMBERS_FIELD_NUMBER: _ClassVar[int]
+    FORWARDSCALLS_FIELD_NUMBER: _ClassVar[int]
     brokers: _containers.RepeatedCompositeFieldContainer[Broker]
     streamMetadata: _containers.RepeatedCompositeFieldContainer[StreamMetadata]
     groupMetadata: _containers.RepeatedCompositeFieldContainer[ConsumerGroupMetadata]
     producerNumbers: bool
-    def __init__(self, brokers: _Optional[_Iterable[_Union[Broker, _Mapping]]] = ..., streamMetadata: _Optional[_Iterable[_Union[StreamMetadata, _Mapping]]] = ..., groupMetadata: _Optional[_Iterable[_Union[ConsumerGroupMetadata, _Mapping]]] = ..., producerNumbers: bool = ...) -> None: ...
+    forwardsCalls: bool
+    def __init__(self, brokers: _Optional[_Iterable[_Union[Broker, _Mapping]]] = ..., streamMetadata: _Optional[_Iterable[_Union[StreamMetadata, _Mapping]]] = ..., groupMetadata: _Optional[_Iterable[_Union[ConsumerGroupMetadata, _Mapping]]] = ..., producerNumbers: bool = ..., forwardsCalls: bool = ...) -> None: ...
 
 class FetchPartitionMetadataRequest(_message.Message):
     __slots__ = ("stream", "partition")

@@ -20,7 +20,12 @@ def test_clients_get_the_addresses_of_the_place_that_they_have_dialled():
         == found.place_of(("any.example", 9292))
         == 0
     )
-    assert [found.address(each, 0) for each in "abc"] == [("localhost", 1), ("localhost", 2), None]
+    assert [found.address(each, 0) for each in "abc"] == [
+        ("localhost", 1),
+        ("localhost", 2),
+        ("any.example", 9292),
+    ]
+    assert found.address("c", 1) is None
     for dialled in ("a.example:9292", "A.Example:9292", "[fd00::2]:9292"):
         place = found.place_of(parse_authority(dialled))
         assert [found.address(each, place) for each in "ab"] == [("A.example", 9292), ("fd00::2", 9292)]

@@ -9,6 +9,7 @@ from waiting import spin_until
 
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.datadir.identity import DataDirectory
+from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.journal import Journal, JournalError
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroups, Liveness
@@ -196,9 +197,9 @@ async def test_restored_member_gets_a_full_timeout(controller, mock_clock, nurse
     mock_clock.jump(100)
     await wait_idle(controller)
     assert "other" in controller.state.groups, "another server coordinates it"
-    with pytest.raises(MetadataError, match="not the coordinator") as caught:
+    with pytest.raises(NotResponsibleError, match="not the coordinator") as caught:
         groups.assignments("other", "c1", 0)
-    assert caught.value.code is MetadataCode.FAILED_PRECONDITION
+    assert caught.value.server == controller.state.groups["other"].coordinator
 
 
 async def test_member_timeouts_start_when_a_server_becomes_coordinator(controller, groups, mock_clock):

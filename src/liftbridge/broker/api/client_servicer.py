@@ -2,8 +2,9 @@
 failure.
 
 The methods validate requests and convert between protobuf and the objects of the server. The work is done by
-the controller (metadata) and the subscriptions. A `MetadataError` becomes the status of the
-call. An RPC that is not overridden here is not supported, and the gRPC layer answers UNIMPLEMENTED.
+the controller (metadata) and the subscriptions. A `MetadataError` becomes the status of the call. Calls for a
+leader or a coordinator go through the forwarder (`broker/forwarding`). An RPC that is not overridden here is
+not supported, and the gRPC layer answers UNIMPLEMENTED.
 
 Tests: tests/server/test_server_streams.py, tests/conformance/test_statuses.py.
 """
@@ -11,8 +12,8 @@ Tests: tests/server/test_server_streams.py, tests/conformance/test_statuses.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
+from functools import partial
 
 import trio
 
@@ -21,7 +22,8 @@ from liftbridge.broker.api.metadata_responses import MetadataResponses, describe
 from liftbridge.broker.api.open_subscriptions import OpenSubscriptions
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.connections.part import Connections
+from liftbridge.broker.forwarding.errors import not_leader
+from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
 from liftbridge.broker.internal_streams.cursors import Cursors
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroups
 from liftbridge.broker.partitions.frame_cache import FrameCache
@@ -38,9 +40,11 @@ from liftbridge.broker.partitions.subscriptions import (
 )
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.quotas.part import Quotas
-from liftbridge.client.errors import LED_ELSEWHERE
+from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.features import replicates_paused
 from liftbridge.metadata.groups import check_ids
+from liftbridge.metadata.model import Partition as PartitionModel
 from liftbridge.metadata.model import settings_of_request, subjects_of_request
 from liftbridge.metadata.validation import shown
 from liftbridge.proto import api_pb2
@@ -53,6 +57,8 @@ from liftbridge.rpc import (
 
 # How long CreateStream waits for the leaders when the caller sets no deadline.
 LEADERS_SECONDS = 5.0
+# How long a call about an unknown partition waits for the controller, which may know it.
+REFRESH_SECONDS = 1.0
 
 logger = logging.getLogger("liftbridge")
 
@@ -67,11 +73,13 @@ class ApiServicer(PublishServicer):
         groups: ConsumerGroups,
         group_starts: GroupStarts,
         subscriptions: OpenSubscriptions,
+        metadata: MetadataResponses,
+        forwarder: Forwarder,
     ) -> None:
         super().__init__(parts)
         self._config = config = parts.config
         self._controller = controller = parts[Metadata].controller
-        self._streams = streams = parts[Partitions].streams
+        self._streams = parts[Partitions].streams
         self._readiness = parts[Partitions].readiness
         self._pausing = parts[Partitions].pausing
         self._quotas = parts[Quotas]
@@ -79,8 +87,9 @@ class ApiServicer(PublishServicer):
         self._groups = groups
         self._group_starts = group_starts
         self._subscriptions = subscriptions
-        addresses = parts[Connections].addresses
-        self._metadata = MetadataResponses(controller.broker, addresses, controller.state, streams)
+        self._metadata = metadata
+        self.forwarder = forwarder
+        self._refresh = CoalescedCall(partial(controller.refresh, REFRESH_SECONDS))
         self._shared = FrameCache(config.streams.read_cache_max_bytes)
 
     # -- streams ---------------------------------------------------------------------------------------
@@ -145,13 +154,21 @@ class ApiServicer(PublishServicer):
 
     async def FetchPartitionMetadata(
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: Request
+    ) -> api_pb2.FetchPartitionMetadataResponse | Frames:
+        model = await self._learn_partition(input_message.stream, input_message.partition)
+        # The leader of a paused partition refuses the call too, so waiting for it would not help.
+        paused = model is not None and model.paused
+        local = partial(self._describe_partition, input_message, request)
+        return await self.forwarder.unary(request, input_message, local, waits=not paused)
+
+    async def _describe_partition(
+        self, input_message: api_pb2.FetchPartitionMetadataRequest, request: Request
     ) -> api_pb2.FetchPartitionMetadataResponse:
         partition = self._find(input_message.stream, input_message.partition)
         if partition.state is not State.LEADING:
             status = ended(partition)
             if partition.state not in (State.FOLLOWING, State.MOVED):
-                text = f"{LED_ELSEWHERE}: {status.status.status_message}"
-                status = rpc_error(StatusCode.FAILED_PRECONDITION, text)
+                status = not_leader(partition.model.leader, status.status.status_message)
             raise status
         response = api_pb2.FetchPartitionMetadataResponse()
         describe_partition(response.metadata, partition)
@@ -165,13 +182,17 @@ class ApiServicer(PublishServicer):
 
     # -- subscribing -----------------------------------------------------------------------------------
 
-    async def Subscribe(
-        self, input_message: api_pb2.SubscribeRequest, request: Request
-    ) -> AsyncIterator[Frames]:
+    async def Subscribe(self, input_message: api_pb2.SubscribeRequest, request: Request) -> None:
+        where = input_message.stream, input_message.partition
+        local = partial(self._subscribe, input_message, request)
+        await self.forwarder.server_streaming(request, input_message, local, where)
+
+    async def _subscribe(self, input_message: api_pb2.SubscribeRequest, request: Request) -> None:
         consumer = input_message.consumer
         if consumer.groupId:
             check_ids(groupId=consumer.groupId, consumerId=consumer.consumerId)
             await self._groups.learn_epoch(consumer.groupId, consumer.groupEpoch)
+        await self._learn_partition(input_message.stream, input_message.partition)
         partition = self._find(input_message.stream, input_message.partition)
         keeps_paused = input_message.keepPaused and replicates_paused(self._controller.state.brokers.values())
         async with AsyncExitStack() as stack:
@@ -192,7 +213,7 @@ class ApiServicer(PublishServicer):
                 await self._streams.wait_received()
             if partition.state is State.PAUSED and not (keeps_paused and partition.leads):
                 async for frames in refuse_paused(partition):
-                    yield frames
+                    await request.send(frames)
             if not (partition.readable if input_message.readISRReplica else partition.leads):
                 raise ended(partition)
             if consumer.groupId and partition.state is not State.LEADING:
@@ -216,14 +237,29 @@ class ApiServicer(PublishServicer):
                 aclosing(batches),
                 self._subscriptions.listed(partition, wanted, consumer, request.context),
             ):
-                async for frames in batches:
-                    yield frames
+                try:
+                    async for frames in batches:
+                        await request.send(frames)
+                finally:
+                    if not partition.leads:
+                        where = input_message.stream, input_message.partition
+                        self.forwarder.redirects.note_interruption(request.context, where)
 
     async def _resume_to_read(self, stream: str, partition_id: int) -> None:
         try:
             await self._pausing.resumed(stream, partition_id)
         except NoRoomError as error:
             raise rpc_error(StatusCode.INTERNAL, str(error)) from error
+
+    async def _learn_partition(self, stream: str, partition_id: int) -> PartitionModel | None:
+        """Return the metadata of a partition. If it is unknown, catch up with the controller first: behind a
+        load balancer, the client may have created it at another server a moment ago."""
+        with suppress(MetadataError):
+            return self._controller.state.partition(stream, partition_id)
+        with suppress(MetadataError):
+            await self._refresh.ask()
+            return self._controller.state.partition(stream, partition_id)
+        return None
 
     def _find(self, stream: str, partition_id: int) -> Partition:
         partition = self._streams.partition(stream, partition_id)
@@ -243,6 +279,7 @@ class ApiServicer(PublishServicer):
 
     # -- cursors ---------------------------------------------------------------------------------------
 
+    @forwarded
     async def SetCursor(
         self, input_message: api_pb2.SetCursorRequest, request: Request
     ) -> api_pb2.SetCursorResponse:
@@ -257,6 +294,7 @@ class ApiServicer(PublishServicer):
         )
         return api_pb2.SetCursorResponse()
 
+    @forwarded
     async def FetchCursor(
         self, input_message: api_pb2.FetchCursorRequest, request: Request
     ) -> api_pb2.FetchCursorResponse:
@@ -295,6 +333,13 @@ class ApiServicer(PublishServicer):
 
     async def FetchConsumerGroupAssignments(
         self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest, request: Request
+    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | Frames:
+        # Members have to notice a dead coordinator, because it is their reports that replace it.
+        local = partial(self._assignments, input_message)
+        return await self.forwarder.unary(request, input_message, local, waits=False)
+
+    async def _assignments(
+        self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
         await self._groups.learn_epoch(input_message.groupId, input_message.epoch)
         member = self._groups.assignments(

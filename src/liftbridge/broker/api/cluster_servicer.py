@@ -19,6 +19,7 @@ from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.api.stream_readers import StreamReaders
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
 from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
@@ -43,7 +44,9 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         *,
         erasing: Erasing,
         explaining: Explaining,
+        forwarder: Forwarder,
     ) -> None:
+        self.forwarder = forwarder
         self._data = parts.data
         self._controller = parts[Metadata].controller
         self._admin = ClusterAdmin(parts[Metadata], parts[Partitions])
@@ -172,6 +175,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         replicas = await self._restoring.begin(input_message.definition, input_message.restore_id)
         return cluster_pb2.BeginRestoreResponse(replication_factor=replicas)
 
+    @forwarded
     async def RestoreMessages(
         self, input_message: cluster_pb2.RestoreMessagesRequest, request: Request
     ) -> cluster_pb2.RestoreMessagesResponse:

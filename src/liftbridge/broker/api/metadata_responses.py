@@ -50,6 +50,7 @@ _KEY_TAG = b"\x08"
 
 # Names of the client's own machine, where it has forwarded ports.
 _LOCALHOST = frozenset({"localhost", "127.0.0.1", "::1"})
+ANY_SERVER = "*"
 INSIDE = -1
 """The place of clients that use the ordinary addresses."""
 
@@ -97,6 +98,13 @@ class MetadataResponses:
         alone = self._own.dialled and len(self._state.brokers) <= 1
         return dialled if alone and dialled is not None else self._own.client
 
+    def is_direct(self, authority: str) -> bool:
+        """Whether a client has dialled an address that it is given for this server and for no other."""
+        dialled = parse_authority(authority)
+        given = self._addresses(self._address_for(dialled), self._external.place_of(dialled))
+        named = {server for server, (host, port) in given.items() if (host.lower(), port) == dialled}
+        return named == {self._server_id}
+
     async def _describe_everything(self, own: Address, place: int) -> Frames:
         return _framed(
             [self._describe_brokers(own, place), *await self._describe_streams(list(self._state.streams))]
@@ -115,19 +123,12 @@ class MetadataResponses:
         return response.SerializeToString()
 
     def _describe_brokers(self, own: Address, place: int) -> bytes:
-        """Describe the active brokers, for a client at `place` (`ExternalAddresses`). This server is always
-        included, because the client has reached it."""
+        """Describe the active brokers, for a client at `place`."""
         state = self._state
-        response = api_pb2.FetchMetadataResponse(producerNumbers=state.feature_level >= NUMBERS_LEVEL)
-        addresses = {
-            broker.id: (host, int(port))
-            for broker in state.brokers.values()
-            if broker.alive and broker.addresses
-            for host, _, port in [broker.addresses[0].rpartition(":")]
-        }
-        addresses[self._server_id] = own
-        for broker, address in addresses.items():
-            host, port = self._external.address(broker, place) or address
+        response = api_pb2.FetchMetadataResponse(
+            producerNumbers=state.feature_level >= NUMBERS_LEVEL, forwardsCalls=True
+        )
+        for broker, (host, port) in self._addresses(own, place).items():
             load = state.load(broker)
             response.brokers.add(
                 id=broker,
@@ -137,6 +138,18 @@ class MetadataResponses:
                 leaderCount=load.leaders,
             )
         return response.SerializeToString()
+
+    def _addresses(self, own: Address, place: int) -> dict[str, Address]:
+        """Return the addresses of the active brokers, for a client at `place` (`ExternalAddresses`). This
+        server is always included, because the client has reached it."""
+        ordinary = {
+            broker.id: (host, int(port))
+            for broker in self._state.brokers.values()
+            if broker.alive and broker.addresses
+            for host, _, port in [broker.addresses[0].rpartition(":")]
+        }
+        ordinary[self._server_id] = own
+        return {server: self._external.address(server, place) or each for server, each in ordinary.items()}
 
     async def _describe_streams(self, names: Sequence[str]) -> list[bytes]:
         """Return an entry for each name."""
@@ -313,7 +326,7 @@ class ExternalAddresses:
     for each server. A client shows by the address that it has dialled where it is, because gRPC sends that
     address with each call. A server may have several such addresses, for clients at several places: the first
     ones of all servers belong together, the second ones, and so on. The id `*` stands for an address that
-    leads to any server.
+    leads to any server. Clients get it for each server that has no address of its own at that place.
     """
 
     def __init__(self, listed: Iterable[tuple[str, Address]]) -> None:
@@ -331,7 +344,7 @@ class ExternalAddresses:
 
     def address(self, server_id: str, place: int) -> Address | None:
         """Return the address of a server for clients at a place. None if they use the ordinary one."""
-        return self._addresses.get((server_id, place))
+        return self._addresses.get((server_id, place)) or self._addresses.get((ANY_SERVER, place))
 
 
 def _place(address: Address) -> Address:

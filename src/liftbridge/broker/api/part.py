@@ -9,6 +9,7 @@ Tests: tests/server/test_server_lifecycle.py, tests/server/test_every_rpc.py.
 
 from __future__ import annotations
 
+import ssl
 from functools import partial
 
 import trio
@@ -20,6 +21,7 @@ from liftbridge.broker.api.explaining import EXPLAIN, Explaining
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLags
 from liftbridge.broker.api.group_starts import GroupStarts
+from liftbridge.broker.api.metadata_responses import MetadataResponses
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
 from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsets
 from liftbridge.broker.api.queue_servicer import QueueServicer
@@ -32,6 +34,10 @@ from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.part import Storage
+from liftbridge.broker.forwarding.callers import GET_KEY, Callers
+from liftbridge.broker.forwarding.forwarder import Forwarder
+from liftbridge.broker.forwarding.redirects import Redirects
+from liftbridge.broker.forwarding.upstreams import Upstreams
 from liftbridge.broker.internal_streams.activity import Activity
 from liftbridge.broker.internal_streams.creation import InternalPartitions, create_internal_streams
 from liftbridge.broker.internal_streams.cursor_listing import LIST, CursorListing
@@ -59,6 +65,8 @@ class Api(Part):
     """See the module."""
 
     _clients: ApiServicer
+    _upstreams: Upstreams
+    _forwarder: Forwarder | None = None
     _group_lags: GroupLags | None = None
     _queues: Queues | None = None
 
@@ -73,7 +81,9 @@ class Api(Part):
         self._health = ServerHealth(parts)
         self._explaining = Explaining(parts, self._health)
         self._subscriptions = OpenSubscriptions(controller.broker, parts[Access].authorizer)
+        self._callers = Callers()
         cluster.answers |= {
+            GET_KEY: self._callers.answer_key,
             HEALTH: self._health.answer_health,
             DESCRIBE: self._health.answer_describe,
             PLAN_PURGE: self._stream_admin.answer_plan,
@@ -106,9 +116,12 @@ class Api(Part):
         self._add_services(publisher)
         self._connections.health.set_serving(True)
         self.tasks.start_soon(self._connections.warn_if_open)
-        use_tls = self._connections.rpc.use_tls, metadata.cluster.peers.use_tls
-        self.tasks.start_soon(self._parts[Access].run, *use_tls)
+        self.tasks.start_soon(self._parts[Access].run, self._connections.rpc.use_tls, self._use_peer_tls)
         partitions.start_scrubbing()
+
+    def _use_peer_tls(self, ssl_context: ssl.SSLContext) -> None:
+        self._metadata.cluster.peers.use_tls(ssl_context)
+        self._upstreams.use_tls(ssl_context)
 
     def _add_services(self, publisher: InternalPublisher) -> None:
         """Create what uses the internal streams, and then the services."""
@@ -139,9 +152,15 @@ class Api(Part):
             controller.subscribe(activity.note, activity.look)
             self.tasks.start_soon(activity.run)
         authorizer = self._parts[Access].authorizer
-        self._clients = ApiServicer(self._parts, cursors, self._groups, group_starts, self._subscriptions)
+        responses = MetadataResponses(broker, self._connections.addresses, state, streams)
+        self._upstreams = Upstreams(self._parts, self.tasks)
+        forwarder = Forwarder(self._parts, self._callers, self._upstreams, Redirects(responses.is_direct))
+        self._forwarder = forwarder
+        self._clients = ApiServicer(
+            self._parts, cursors, self._groups, group_starts, self._subscriptions, responses, forwarder
+        )
         self._queues = Queues(self._parts, self.tasks, partial(self._erasing.copy_erasures, only_stored=True))
-        workers = QueueServicer(self._queues, authorizer, self._parts[Quotas])
+        workers = QueueServicer(self._queues, authorizer, self._parts[Quotas], forwarder)
         stores = ClusterStores(state, cursors, listing, missing_cursors, self._queues.store, self._erasing)
         self._parts[Mirrors].use_stores(stores)
         operators = ClusterServicer(
@@ -153,13 +172,13 @@ class Api(Part):
             Restoring(self._parts, stores, self._health.describe),
             erasing=self._erasing,
             explaining=self._explaining,
+            forwarder=forwarder,
         )
         if authorizer is not None:
             authorizer.changed = streams.routes.touch
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
-        self._connections.rpc.add(
-            [self._clients, operators, workers], guard=None if authorizer is None else authorizer.admit
-        )
+        guard = None if authorizer is None else self._callers.guard(authorizer.admit)
+        self._connections.rpc.add([self._clients, operators, workers], guard=guard)
 
     async def stop(self) -> None:
         health = self._connections.health
@@ -187,6 +206,8 @@ class Api(Part):
         add_problem_metrics(found, self._queue_problems())
         if self._queues is not None:
             self._queues.add_metrics(found)
+        if self._forwarder is not None:
+            self._forwarder.add_metrics(found)
         if self._group_lags is None:
             return
         lags = self._group_lags.current

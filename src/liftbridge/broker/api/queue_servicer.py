@@ -15,6 +15,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.authz import Authorizer
+from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.queues.calls import Sender
 from liftbridge.broker.queues.queues import Queues
@@ -42,7 +43,10 @@ _invalid = partial(rpc_error, StatusCode.INVALID_ARGUMENT)
 class QueueServicer(queue_grpc.QueueServicer):
     """The service `liftbridge.queue.Queue`."""
 
-    def __init__(self, queues: Queues, authorizer: Authorizer | None, quotas: Quotas) -> None:
+    def __init__(
+        self, queues: Queues, authorizer: Authorizer | None, quotas: Quotas, forwarder: Forwarder
+    ) -> None:
+        self.forwarder = forwarder
         self._quotas = quotas
         self._queues = queues
         self.admin = QueueAdmin(queues)
@@ -50,17 +54,19 @@ class QueueServicer(queue_grpc.QueueServicer):
 
     @raw_requests
     async def Work(self, input_messages: AsyncIterator[Frames], request: Request) -> None:
-        requests: list[pb.WorkRequest] = []
+        first = Frames(b"")
         with trio.move_on_after(FIRST_REQUEST_SECONDS):
-            if (frames := await anext(input_messages, None)) is not None:
-                requests = _decode(frames.data)
+            first = await anext(input_messages, first)
+        requests = _decode(first.data)
         if not requests or not requests[0].HasField("open"):
             raise _invalid("the first request of Work needs `open`")
+        self.forwarder.identify(request)
         over = None
         if self._authorizer is not None:
             over = await self._authorizer.admit_first(request.context, requests[0], request.abort)
         try:
-            await self._work(requests, input_messages, request)
+            local = partial(self._work, requests, input_messages, request)
+            await self.forwarder.bidirectional(request, first, input_messages, local)
         finally:
             if over is not None:
                 over()
@@ -97,6 +103,7 @@ class QueueServicer(queue_grpc.QueueServicer):
             request.inlet.intake = None
             queue.detach(sender)
 
+    @forwarded
     async def Extend(self, input_message: pb.ExtendRequest, request: Request) -> pb.ExtendResponse:
         _check_worker(input_message)
         stream, group = input_message.stream, input_message.group

@@ -46,13 +46,14 @@ from liftbridge.broker.api.partition_offsets import Describe
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
+from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.cursors import SWITCH_ON
 from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.partitions.subscriptions import led_elsewhere
 from liftbridge.broker.parts import Parts
-from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.log import LogError
 from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
 from liftbridge.metadata.features import FOLLOWING_LEVEL
@@ -315,9 +316,8 @@ class Restoring:
                 raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
         partition = self._streams.partition(name, number)
         if partition is None or partition.state is not State.LEADING:
-            leader = stream.partitions[number].leader or "nobody"
-            text = f"{LED_ELSEWHERE}: {leader} leads partition {number} of stream {name!r}"
-            raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+            leader = self._controller.state.partition(name, number).leader
+            raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
         return partition
 
 
@@ -356,5 +356,4 @@ def _not_stored(partition: Partition, error: Exception) -> RpcFailedError:
 
 
 def _not_leading(partition: Partition) -> RpcFailedError:
-    text = f"{LED_ELSEWHERE}: {partition} has got another one"
-    return rpc_error(StatusCode.FAILED_PRECONDITION, text)
+    return not_leader(partition.model.leader, f"{partition} has got another one")

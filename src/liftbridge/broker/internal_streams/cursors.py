@@ -35,6 +35,7 @@ from typing import TypeVar
 
 import trio
 
+from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.creation import InternalPartitions, NotPartitionLeaderError
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex, CursorsDamagedError
 from liftbridge.broker.internal_streams.cursor_positions import (
@@ -48,7 +49,6 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 from liftbridge.broker.internal_streams.publisher import InternalPublisher, NotStoredError
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.groups import Group
@@ -293,7 +293,7 @@ class Cursors:
         except LookupError as error:
             raise rpc_error(StatusCode.INTERNAL, str(error)) from error
         except NotPartitionLeaderError as error:
-            raise rpc_error(StatusCode.FAILED_PRECONDITION, f"{LED_ELSEWHERE}: {error}") from error
+            raise not_leader(self._state.partition(CURSORS_STREAM, number).leader, str(error)) from error
 
     def _index(self, partition: Partition) -> CursorIndex:
         """Return the index for the current log of a partition that this server leads."""

@@ -26,6 +26,7 @@ from collections.abc import Callable, Collection, Sequence
 import trio
 
 from liftbridge.broker.config import GroupsConfig
+from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import answer, answer_not_controller, answer_refused
 from liftbridge.broker.partitions.group_fencing import Fences
@@ -173,14 +174,13 @@ class ConsumerGroups:
         """Return the assignment of a consumer. Only the coordinator answers. A successful call counts as a
         heartbeat.
 
-        Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND, FAILED_PRECONDITION.
+        Raises NotResponsibleError, and MetadataError: INVALID_ARGUMENT, NOT_FOUND, FAILED_PRECONDITION.
         """
         check_ids(groupId=group_id, consumerId=consumer_id)
         group = self._group(group_id)
         if group.coordinator != self._controller.broker:
-            raise refused(
-                f"this server is not the coordinator of group {shown(group_id)}; ask {group.coordinator!r}"
-            )
+            text = f"this server is not the coordinator of group {shown(group_id)}; ask {group.coordinator!r}"
+            raise NotResponsibleError(group.coordinator, text)
         if instance and consumer_id in group.members:
             _member(group, consumer_id, instance)  # it need not ask for the new epoch
         _check_epoch(group, epoch)

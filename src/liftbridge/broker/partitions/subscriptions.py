@@ -14,8 +14,8 @@ not shared.
 All errors in a request are found before the handshake is sent. So a subscription that has sent the handshake
 is valid.
 
-If another server leads, the status depends on the handshake. Before it, clients expect FAILED_PRECONDITION.
-After it, they take that for "paused", and subscribe at the new leader after UNAVAILABLE.
+If another server leads, the status depends on the handshake. Before it, the call is forwarded, or refused
+with FAILED_PRECONDITION. After it, clients take that for "paused", and subscribe again after UNAVAILABLE.
 
 Tests: tests/server/test_server_subscribe.py.
 """
@@ -31,10 +31,10 @@ from typing import Protocol
 
 import trio
 
+from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.partitions.frame_cache import FrameCache, Read
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.scans import Scan, scan_of
-from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
 from liftbridge.proto import api_pb2
@@ -510,6 +510,6 @@ def interrupted(partition: Partition) -> RpcFailedError:
 
 
 def led_elsewhere(leader: str, name: str) -> RpcFailedError:
-    """Return the status for a partition that another broker leads. Clients compare the first words."""
+    """Return the status for a partition that another broker leads."""
     who = f"{leader!r} leads" if leader else "nobody leads"
-    return rpc_error(StatusCode.FAILED_PRECONDITION, f"{LED_ELSEWHERE}: {who} {name}")
+    return not_leader(leader, f"{who} {name}")

@@ -24,14 +24,13 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
 from liftbridge.broker.parts import Parts
-from liftbridge.client.errors import LED_ELSEWHERE
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.operation_format import decode_message
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
-from liftbridge.rpc.errors import status_of
+from liftbridge.rpc.errors import Reason, reason_of, status_of
 
 # How long a request looks for a leader. An election takes a few seconds.
 ASK_SECONDS = 10.0
@@ -44,7 +43,7 @@ Handler = Callable[[Any], Awaitable[Message]]
 def is_temporary(error: RpcFailedError) -> bool:
     """Whether a request may succeed at the next leader."""
     status = error.status
-    return status.status_code is StatusCode.UNAVAILABLE or status.status_message.startswith(LED_ELSEWHERE)
+    return status.status_code is StatusCode.UNAVAILABLE or reason_of(status) == Reason.NOT_LEADER
 
 
 class Leaders:

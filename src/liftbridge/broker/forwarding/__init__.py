@@ -1,0 +1,7 @@
+"""Lets any server serve any call, by forwarding it to the server that is responsible.
+
+A handler raises `NotResponsibleError` (`errors.py`) when another server has to answer. If the servicer runs
+it through the `Forwarder` (`forwarder.py`), that then makes the same call at the other server and relays the
+responses. `upstreams.py` has the connections for this, `callers.py` carries the identity of the client, and
+`redirects.py` decides which clients are sent to the other server instead.
+"""

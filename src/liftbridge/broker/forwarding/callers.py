@@ -1,0 +1,86 @@
+"""Carries the identity of a client from the forwarding server to the responsible one.
+
+A forwarded call has the client's token, which the responsible server verifies as usual. The address and the
+certificate of the client belong to a connection, so the forwarding server states them in the metadata
+`liftbridge-forwarded`. Such a statement counts only together with the key of the receiving server. That key
+is random for each process, and other servers get it over their control links, which are authenticated.
+
+Invariants:
+- A statement without the right key changes no identity.
+- A call with the metadata is never forwarded again, with or without the key.
+
+Tests: tests/clustering/test_forwarding_secured.py.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import secrets
+from dataclasses import replace
+
+from liftbridge.broker.authz.authorizer import identity_of
+from liftbridge.credentials import HEADER as AUTHORIZATION
+from liftbridge.rpc import CallContext
+from liftbridge.rpc.call import Guard
+
+FORWARDED = "liftbridge-forwarded"
+GET_KEY = "forwarding.key"
+"""The kind of request with which a server asks another one for its key."""
+
+USER_AGENT = "user-agent"
+_MAX_AGENT_CHARACTERS = 200
+
+
+def metadata_value(context: CallContext, name: str) -> str | None:
+    """Return the first value of a call's metadata with a name, or None."""
+    for key, value in context.metadata:
+        if key == name:
+            return str(value)
+    return None
+
+
+def forwarded_metadata(context: CallContext, key: str) -> dict[str, str]:
+    """Return the metadata with which to forward a call to the server that has `key`."""
+    # Of several values with one name, handlers use the first.
+    passed = {
+        name: value
+        for name, value in reversed(context.metadata)
+        if isinstance(value, str) and (name == AUTHORIZATION or name.startswith("liftbridge-"))
+    }
+    name = None if context.peer_certificate is None else identity_of(context)
+    agent = (metadata_value(context, USER_AGENT) or "")[:_MAX_AGENT_CHARACTERS]
+    passed[FORWARDED] = f"{key}:{json.dumps([context.peer, name, agent])}"
+    return passed
+
+
+class Callers:
+    """Finds the clients behind the calls that other servers forward to this one."""
+
+    def __init__(self) -> None:
+        self._key = secrets.token_hex(32).encode()
+
+    async def answer_key(self, payload: bytes) -> bytes:
+        """Answer the request `GET_KEY` of another server."""
+        return self._key
+
+    def guard(self, admit: Guard) -> Guard:
+        """Return a guard that lets `admit` judge the client of each call, and not a forwarding server."""
+        return lambda context, message, end: admit(self.original(context), message, end)
+
+    def original(self, context: CallContext) -> CallContext:
+        """Return the context that a call would have if its client had made it here."""
+        forwarded = metadata_value(context, FORWARDED)
+        if forwarded is None:
+            return context
+        key, _, statement = forwarded.partition(":")
+        if not hmac.compare_digest(key.encode(), self._key):
+            return context
+        peer, name, agent = json.loads(statement)
+        others = (each for each in context.metadata if each[0] not in (FORWARDED, USER_AGENT))
+        return replace(
+            context,
+            peer=peer,
+            peer_certificate=None if name is None else {"subject": ((("commonName", name),),)},
+            metadata=(*others, (USER_AGENT, agent), (FORWARDED, "")),
+        )

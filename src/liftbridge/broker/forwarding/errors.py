@@ -1,0 +1,29 @@
+"""The error with which a handler says that another server has to answer its call.
+
+Tests: tests/clustering/test_forwarding.py.
+"""
+
+from __future__ import annotations
+
+from liftbridge.reasons import LED_ELSEWHERE, Reason
+from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+
+
+class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped
+    """This server cannot serve a call, and has done nothing that forbids repeating it at another one.
+
+    The client gets FAILED_PRECONDITION if the call is not forwarded.
+
+    Attributes:
+        server: the id of the responsible server according to the local metadata. It is empty during an
+            election, and may name this server while that is not ready.
+    """
+
+    def __init__(self, server: str, text: str, reason: str = "") -> None:
+        super().__init__(rpc_error(StatusCode.FAILED_PRECONDITION, text, reason).status)
+        self.server = server
+
+
+def not_leader(leader: str, explanation: str) -> NotResponsibleError:
+    """Return the error for a partition that this server does not lead. Clients compare the first words."""
+    return NotResponsibleError(leader, f"{LED_ELSEWHERE}: {explanation}", Reason.NOT_LEADER)

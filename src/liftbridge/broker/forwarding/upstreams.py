@@ -1,0 +1,181 @@
+"""The connections on which this server forwards calls to other servers.
+
+They are ordinary client connections, opened on demand and shared by the calls of all clients. HTTP/2 gives
+each call its own window, so a client that does not read stalls only its own call. They are separate from the
+links of `broker/peers`, so that readers delay neither consensus nor replication.
+
+Invariant: a connection carries calls only after the handshake of `broker/peers` has shown that the expected
+server of this cluster is at its other end. So no token or key is sent to anybody else.
+
+Tests: tests/clustering/test_forwarding.py.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from liftbridge.broker.authz.access import Access
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
+from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.parts import Parts
+from liftbridge.broker.peers import HandshakeError, LinkError, Purpose, link_limits
+from liftbridge.broker.peers.call_pipe import SERVICE, DialedCall, HandshakeMessages
+from liftbridge.broker.peers.handshake import Handshake
+from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.client.connection import Call, Connection, open_connection, split_address
+from liftbridge.client.errors import RpcError, StatusCode, UnavailableError
+from liftbridge.client.options import Options
+from liftbridge.rpc import CallContext
+
+# Servers from this feature level on accept the identity of a forwarded client. To earlier ones, a forwarded
+# call is a call of this server with the client's token.
+FORWARDING_LEVEL = 5
+# Bytes that the responsible server may send ahead on one call. A stalled call holds at most twice as many.
+WINDOW = 512 * 1024
+# Open and cancelled calls of one connection. Servers close a connection on which twice as many are cancelled
+# in a short time, which would end the calls of all other clients.
+MAX_CALLS = 1000
+# Seconds for one address of a server, before the next one is tried as well.
+HEAD_START = 0.25
+
+
+@dataclass(eq=False)
+class _Upstream:
+    """A verified connection, with the numbers of its open and cancelled calls."""
+
+    connection: Connection
+    key: str
+    open: int = 0
+    cancelled: int = 0
+
+    @property
+    def has_room(self) -> bool:
+        connection = self.connection
+        usable = connection.lost is None and not connection.draining and connection.has_room(lasting=True)
+        return usable and self.open + self.cancelled < MAX_CALLS
+
+
+class Upstreams:
+    """The connections to all other servers. They run in `tasks`."""
+
+    def __init__(self, parts: Parts, tasks: trio.Nursery) -> None:
+        self._tasks = tasks
+        self._data = parts.data
+        self._cluster = parts[Metadata].cluster
+        self._state = parts[Metadata].controller.state
+        self._secret = (parts.config.clustering.secret or "").encode()
+        self._tls = parts[Access].peer_tls
+        # The client's own keepalive ends at this server, so this one has to notice a silent leader for it.
+        timeouts = self._cluster.timeouts
+        self._options = Options(
+            connect_timeout=link_limits.CONNECT_SECONDS,
+            keepalive_interval=timeouts.link_silence,
+            keepalive_timeout=timeouts.session,
+            stream_window=WINDOW,
+        )
+        self._open: dict[str, list[_Upstream]] = {}
+        self._connecting: dict[str, CoalescedCall[None]] = {}
+
+    def use_tls(self, ssl_context: ssl.SSLContext) -> None:
+        """Use another context for new connections."""
+        self._tls = ssl_context
+
+    def accepts_identity(self, server: str) -> bool:
+        """Whether a server understands what `callers.py` says about a client."""
+        broker = self._state.brokers.get(server)
+        return broker is not None and broker.feature_level >= FORWARDING_LEVEL
+
+    @asynccontextmanager
+    async def call(self, server: str, context: CallContext) -> AsyncIterator[Call]:
+        """Open a client's call at another server. It is cancelled with the block. Raises RpcError."""
+        while (upstream := self._with_room(server)) is None:
+            await self._connecting.setdefault(server, CoalescedCall(partial(self._connect, server))).ask()
+        timeout = context.deadline - trio.current_time() if context.has_deadline else None
+        method = context.method.removeprefix("/proto.API/")
+        metadata = forwarded_metadata(context, upstream.key)
+        upstream.open += 1
+        try:
+            with await upstream.connection.call(method, timeout, metadata) as call:
+                try:
+                    yield call
+                finally:
+                    upstream.cancelled += not call.trailing
+        finally:
+            upstream.open -= 1
+            if upstream.cancelled >= MAX_CALLS // 2:
+                upstream.connection.retire()
+
+    def _with_room(self, server: str) -> _Upstream | None:
+        for upstream in self._open.get(server, ()):
+            if not upstream.key and self.accepts_identity(server):
+                upstream.connection.retire()  # it was opened before this server learned of the upgrade
+            elif upstream.has_room:
+                return upstream
+        return None
+
+    async def _connect(self, server: str) -> None:
+        """Add a connection, unless there is one with room. Raises UnavailableError."""
+        if self._with_room(server) is not None:
+            return
+        problems: dict[str, str] = {}
+
+        async def attempt(address: str, failed: trio.Event) -> None:
+            try:
+                upstream = await self._dial(server, address)
+            except (RpcError, LinkError, HandshakeError, NoAnswerError, ValueError) as error:
+                problems[address] = error.message if isinstance(error, RpcError) else str(error)
+                failed.set()
+                return
+            alive = (each for each in self._open.get(server, ()) if each.connection.lost is None)
+            self._open[server] = [*alive, upstream]
+            attempts.cancel_scope.cancel()
+
+        addresses = self._addresses(server)
+        async with trio.open_nursery() as attempts:
+            for address in addresses:
+                failed = trio.Event()
+                attempts.start_soon(attempt, address, failed)
+                with trio.move_on_after(HEAD_START):
+                    await failed.wait()
+        if len(problems) == len(addresses):
+            reason = problems[addresses[0]] if addresses else "its address is not known"
+            raise UnavailableError(StatusCode.UNAVAILABLE, reason)
+
+    def _addresses(self, server: str) -> list[str]:
+        """Return the addresses of a server. One that several servers have may be a proxy that routes each
+        call separately, so it is used only if there is no other."""
+        brokers = self._state.brokers
+        own = list(brokers[server].addresses) if server in brokers else []
+        shared = {address for other in brokers.values() if other.id != server for address in other.addresses}
+        return [address for address in own if address not in shared] or own
+
+    async def _dial(self, server: str, address: str) -> _Upstream:
+        connection = await open_connection(address, self._tls, self._options)
+        self._tasks.start_soon(connection.run)
+        try:
+            with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
+                await self._verify(server, connection)
+                # A restart changes the key. It also closes the connection, so the key is fetched second.
+                identifies = self.accepts_identity(server)
+                key = await self._cluster.ask_broker(server, GET_KEY, b"") if identifies else b""
+                return _Upstream(connection, key.decode())
+        except BaseException:
+            connection.close("the handshake has failed")
+            raise
+        connection.close("the handshake has timed out")
+        raise LinkError(f"{address} accepts connections but does not answer")
+
+    async def _verify(self, server: str, connection: Connection) -> None:
+        await connection.ready()
+        with await connection.call(f"/{SERVICE}/{Purpose.CLUSTER.value}") as call:
+            messages = HandshakeMessages(DialedCall(split_address(connection.address), connection, call))
+            other = await Handshake(messages, Purpose.CLUSTER, None, self._secret).connect(server, 0)
+        if other is None or other.cluster_id != self._data.cluster_id:
+            raise LinkError(f"the server at {connection.address} does not belong to this cluster")
