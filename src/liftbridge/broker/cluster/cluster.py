@@ -380,7 +380,7 @@ class Cluster:
         requests. Raises DuplicateError."""
         discovery = self._discovery
         with trio.move_on_at(self._asked + EARLIER_ANSWER_SECONDS):
-            while not discovery.nobody and discovery.duplicate is None:
+            while not (discovery.nobody or discovery.unheard) and discovery.duplicate is None:
                 await discovery.wait_news()
         if (other := discovery.duplicate) is not None:
             raise DuplicateError(duplicate_text(other.server_id, f"at {other.host}:{other.port}"))

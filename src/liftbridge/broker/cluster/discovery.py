@@ -163,6 +163,7 @@ class Discovery:
     Attributes:
         ignored: the number of ignored announcements.
         nobody: whether NATS has reported that no member of a cluster listens.
+        unheard: whether `nobody_hears` has found that no other server of any version runs.
         duplicate: the announcement of a server of an earlier version with the same id, or None. Later
             versions detect each other (`duplicate_ids.py`).
     """
@@ -176,7 +177,7 @@ class Discovery:
     ) -> None:
         """`own` returns the current announcement of this server."""
         self.ignored = 0
-        self.nobody = False
+        self.nobody = self.unheard = False
         self.duplicate: Announcement | None = None
         self._connection = connection
         self._subject = f"{namespace}.servers"
@@ -233,7 +234,9 @@ class Discovery:
     async def nobody_hears(self, presence: Presence) -> bool | None:
         """Announce this server, and return whether nobody has received that. This server itself must not
         listen yet. None if NATS does not say so."""
-        return await presence.is_alone_on(self._subject, self._own().encode(self._secret))
+        alone = await presence.is_alone_on(self._subject, self._own().encode(self._secret))
+        self.unheard = bool(alone)
+        return alone
 
     async def wait_news(self) -> None:
         await self._news.wait()

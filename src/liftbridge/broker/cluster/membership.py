@@ -20,6 +20,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
@@ -34,8 +35,10 @@ from liftbridge.raft import Members, NodeId, Raft, Refusal
 
 logger = logging.getLogger("liftbridge.cluster")
 
-# How often the leader checks the members. Only the new member waits for this.
+# The leader checks the members after each change of the metadata, and at least at this interval.
 LOOK_SECONDS = 0.5
+# How often it checks whether a learner has caught up. A new server waits for this before it serves clients.
+CATCH_UP_POLL_INTERVAL = 0.05
 
 
 @dataclass(frozen=True)
@@ -141,14 +144,24 @@ class Membership:
         self._consensus = consensus
         self._state = state
         self._max_voters = max_voters
+        self._catching_up = False  # whether a promotion waits for its learner
 
     async def run(self) -> None:
         """Check the members until cancelled."""
-        while True:
-            await trio.sleep(LOOK_SECONDS)
-            await self._give_way()
-            while await self._change_one():
-                pass
+        consensus = self._consensus
+        with suppress(NotLeadingError):  # the server stops
+            while True:
+                if not consensus.leads:
+                    await consensus.wait_role_change(consensus.role)
+                    continue
+                seen = consensus.applied
+                await self._give_way()
+                while await self._change_one():
+                    pass
+                await trio.sleep(CATCH_UP_POLL_INTERVAL)
+                if consensus.applied == seen and not self._catching_up:
+                    with trio.move_on_after(LOOK_SECONDS):
+                        await consensus.wait_moved()
 
     async def _give_way(self) -> None:
         """Transfer the leadership if this broker is being drained or removed."""
@@ -162,12 +175,14 @@ class Membership:
     async def _change_one(self) -> bool:
         """Make one possible change. Returns whether there was one."""
         core = self._consensus.core
+        self._catching_up = False
         if not self._consensus.leads:
             return False
         for change in changes(core.members, self._state.brokers, self._max_voters, core.node_id):
             try:
                 await self._consensus.change_members(partial(_ask_core, change=change))
             except MembersError as error:
+                self._catching_up |= error.refusal is Refusal.BEHIND
                 # Most refusals are temporary. This one needs an operator, because the change would cost the
                 # quorum.
                 if error.refusal is Refusal.TOO_FEW:

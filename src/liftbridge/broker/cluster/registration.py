@@ -28,7 +28,9 @@ from liftbridge.metadata.errors import MetadataCode, MetadataError
 
 logger = logging.getLogger("liftbridge.cluster")
 
-AGAIN_SECONDS = 0.5
+# The first attempts of a start usually fail only because the links to other servers are still being opened.
+FIRST_RETRY_DELAY = 0.05
+MAX_RETRY_DELAY = 0.5
 
 
 class Registration:
@@ -54,6 +56,7 @@ class Registration:
 
     async def run(self) -> None:
         """Keep this broker registered until cancelled."""
+        delay = FIRST_RETRY_DELAY
         while True:
             if self.epoch is None:
                 try:
@@ -67,4 +70,6 @@ class Registration:
                     self.hindrance = error.text
                 else:
                     self.hindrance = ""
-            await trio.sleep(AGAIN_SECONDS)
+                    delay = MAX_RETRY_DELAY  # this server may still have to apply its record
+            await trio.sleep(delay)
+            delay = min(2 * delay, MAX_RETRY_DELAY)
