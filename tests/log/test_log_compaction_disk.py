@@ -6,6 +6,7 @@ record is gone, nothing of its key has come back to life.
 
 import errno
 import shutil
+from itertools import takewhile
 
 import pytest
 from compaction_helpers import HOUR, Entry, compact, entries, open_compacted, stored
@@ -14,6 +15,7 @@ from disk.powerloss import Disk, Kind, Order, materialise
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.verdicts import judge
 from log_helpers import read_all, read_all_reverse
+from rounds import calls_of, soak
 
 from liftbridge.log import LogDamagedError
 
@@ -126,23 +128,26 @@ def undisturbed(machine, crash, scratch):
     return after, ended.answer["calls"]
 
 
-@pytest.mark.parametrize(
-    "action", (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN), ids=lambda action: action.name
-)
+KILLS = (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("action", KILLS, ids=lambda action: action.name)
 def test_compaction_survives_a_kill_at_every_call(machine, scratch, crash, action):
     final, calls = undisturbed(machine, crash, scratch)
     assert calls > 30
-    for at in range(1, calls + 1):
+    for at in takewhile(lambda at: at <= calls, calls_of(action, KILLS)):
         root = crash.copy(scratch / "root")
         with case(f"call {at}"):
             assert machine.run("code", root, plan(CHANGES, at, action), code=RUN).code != 0
             crash.judge(root, final)
 
 
+@pytest.mark.soak
 def test_completion_of_a_swap_survives_a_kill_at_every_call(machine, scratch, crash):
     final, calls = undisturbed(machine, crash, scratch)
     kills = 0
-    for first in range(1, calls + 1):
+    for first in range(1, calls + 1, soak(3, 1)):
         root = crash.copy(scratch / "root")
         machine.run("code", root, plan(CHANGES, first, Action.KILL_AFTER), code=RUN)
         for at in range(1, 6) if list(root.glob("log/*.swap")) else ():
@@ -153,9 +158,10 @@ def test_completion_of_a_swap_survives_a_kill_at_every_call(machine, scratch, cr
                 crash.judge(again, final)
             kills += 1
         shutil.rmtree(root)
-    assert kills > 30
+    assert kills > soak(10, 30)
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(100 * ROUNDS + 20)
 @pytest.mark.parametrize("order", Order, ids=lambda order: order.value)
 def test_compaction_survives_power_loss_at_every_moment(machine, scratch, crash, order):
@@ -166,7 +172,7 @@ def test_compaction_survives_power_loss_at_every_moment(machine, scratch, crash,
     ended = machine.run("code", root, plan(CALLS), code=RUN)
     for number, event in enumerate(ended.events):
         disk.apply(event)
-        for again in range(8 * ROUNDS):
+        for again in range(soak(2, 8 * ROUNDS)):
             with case(f"event {number}, {again}"):
                 crash.judge(scratch / "left", final, disk.lose_power(f"{SEED} {number} {again}", order))
     assert len(ended.events) > 30

@@ -6,6 +6,7 @@ again once the disk is good.
 """
 
 import errno
+import itertools
 import random
 import shutil
 
@@ -15,6 +16,7 @@ from disk.machine import CALLS, Action, plan
 from disk.powerloss import Disk, Kind, Order
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import EVERYTHING, random_script
+from rounds import calls_of, soak
 
 WRITING = (Kind.CREATE, Kind.WRITE, Kind.RESIZE, Kind.ALLOCATE, Kind.RENAME, Kind.MKDIR, Kind.SYNC)
 FAILURES = {
@@ -37,10 +39,10 @@ def fail_at_every_call(machine, scratch, script, failure, **arguments):
     Returns how many calls had their turn, and after how many the log had something to say.
     """
     kinds, action, error, onwards = FAILURES[failure]
-    surfaced = 0
-    at = 0
-    while True:
-        at += 1
+    surfaced = tried = 0
+    # One failure for each kind of call happens at all of them. The others take turns.
+    in_turns = [each for each in FAILURES if each not in ("full, once", "broken, once")]
+    for at in calls_of(failure, in_turns) if failure in in_turns else itertools.count(1):
         root = scratch / "root"
         root.mkdir()
         history = History()
@@ -52,9 +54,12 @@ def fail_at_every_call(machine, scratch, script, failure, **arguments):
             judge_log(root, history)
         surfaced += bool(ended.answer["errors"])
         if ended.answer["calls"] < at:
-            return at - 1, surfaced
+            break
+        tried += 1
+    return tried, surfaced
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(60 + 60 * ROUNDS)
 @pytest.mark.parametrize("failure", FAILURES)
 def test_log_survives_an_error_at_every_call(machine, scratch, failure):
@@ -62,7 +67,7 @@ def test_log_survives_an_error_at_every_call(machine, scratch, failure):
     for number, script in enumerate(scripts()):
         with case(f"script {number}"):
             calls, surfaced = fail_at_every_call(machine, scratch, script, failure)
-        assert calls > 40 and surfaced > calls / 3
+        assert calls > soak(13, 40) and surfaced > calls / 3
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,9 @@ from disk.history import History, HoleError, judge_log
 from disk.machine import CHANGES, Action, plan
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import EVERYTHING, random_script
+from rounds import calls_of, soak
+
+pytestmark = pytest.mark.soak
 
 KILLS = (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN)
 AGAIN = [("open", 0), ("append", 14), ("sync", 0), ("append", 1), ("retain", 0), ("open", 0)]
@@ -33,10 +36,8 @@ def killed(machine, root, history, script, at, action, **arguments):
 
 
 def kill_at_every_call(machine, scratch, script, action, **arguments):
-    """Run the script until the first call, the second, and so on; returns how many kills that were."""
-    at = 0
-    while True:
-        at += 1
+    """Run the script until the first call, the second, and so on; returns roughly how many calls it has."""
+    for at in count(1) if "mutant" in arguments else calls_of(action, KILLS):
         root = scratch / "root"
         root.mkdir()
         history = History()
@@ -44,7 +45,8 @@ def kill_at_every_call(machine, scratch, script, action, **arguments):
             came = killed(machine, root, history, script, at, action, **arguments)
             judge_log(root, history)
         if not came:
-            return at - 1
+            break
+    return at - 1
 
 
 @pytest.mark.timeout(60 + 60 * ROUNDS)
@@ -72,7 +74,7 @@ def test_recovery_survives_a_kill_at_every_call(machine, scratch, action):
             if not killed(machine, root, history, script, first, Action.KILL_TORN):
                 shutil.rmtree(root)
                 break
-            for at in count(1):
+            for at in calls_of(action, KILLS):
                 copy, told = scratch / "copy", history.copy()
                 shutil.copytree(root, copy)
                 with case(f"script {number}, calls {first} and {at}"):
@@ -82,7 +84,7 @@ def test_recovery_survives_a_kill_at_every_call(machine, scratch, action):
                     break
                 kills += 1
             shutil.rmtree(root)
-    assert kills > 60 * ROUNDS
+    assert kills > soak(20, 60 * ROUNDS)
 
 
 def test_removal_before_storing_the_log_start_is_detected(machine, scratch):

@@ -128,7 +128,7 @@ SOME_CASES = [
 
 @pytest.mark.soak
 @pytest.mark.timeout(100 * ROUNDS + 20)
-@pytest.mark.parametrize(("profile", "order"), CASES if ROUNDS > 1 else soak(SOME_CASES, CASES))
+@pytest.mark.parametrize(("profile", "order"), soak(SOME_CASES, CASES))
 def test_synced_records_survive_power_loss_during_recovery(machine, scratch, profile, order):
     """The power fails a second time while the log is opened and used."""
     print_seed()
@@ -155,8 +155,9 @@ def test_synced_records_survive_power_loss_during_recovery(machine, scratch, pro
     assert cuts > 15 * ROUNDS
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(100 * ROUNDS + 20)
-@pytest.mark.parametrize(("profile", "order"), CASES)
+@pytest.mark.parametrize(("profile", "order"), soak(SOME_CASES, CASES))
 def test_synced_records_survive_power_loss_after_a_kill(machine, scratch, profile, order):
     """Data that a killed process left in the page cache is synced before the next one relies on it."""
     print_seed()

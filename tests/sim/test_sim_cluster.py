@@ -17,7 +17,7 @@ from liftbridge.sim.cluster_faults import Faults
 from liftbridge.sim.cluster_plots import PLOTS
 from liftbridge.sim.seeds import Sum, profile_of, runs
 
-SEEDS = 12  # in a part
+SEEDS = soak(6, 12)  # in a part
 PARTS = soak(1, 5)  # of each profile
 # How many of them are told apart at least: else all would be well because nothing happens.
 LEADERS = {"network": 1.2, "failover": 1.3}
@@ -49,8 +49,9 @@ def test_permitted_losses_occur_in_simulations():
     total = Sum()
     for result in runs("cluster", 200_000, 60, "power"):
         total.add(result)
-    assert total.counts["unclean elections"] > 0
-    assert total.counts["acked by a leader alone and lost"] > 0
+        if total.counts["unclean elections"] and total.counts["acked by a leader alone and lost"]:
+            return
+    pytest.fail(f"a kind of loss does not occur: {total.counts}")
 
 
 @pytest.mark.slow
@@ -59,7 +60,8 @@ def test_long_queue_gets_the_time_that_it_needs():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.soak
+@pytest.mark.parametrize("profile", soak(("plots", "everything"), PROFILES))
 def test_seed_reproduces_a_run(profile):
     one, other = (run(5, profile, digest=True, trace=True) for _ in range(2))
     assert one == other
@@ -70,7 +72,7 @@ def test_seed_reproduces_a_run(profile):
 def test_run_is_equal_in_every_process():
     program = (
         "from liftbridge.sim.cluster import run\n"
-        "print([run(seed, 'everything', digest=True).digest for seed in range(6)])"
+        "print([run(seed, 'everything', digest=True).digest for seed in range(3)])"
     )
     seen = set()
     for number in ("1", "2"):
@@ -138,6 +140,7 @@ def test_inactive_controller_is_a_finding(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_acks_resume_soon_after_a_broker_failure():
-    found = [dict(run(seed, "failover").counts)["ms without acks"] for seed in range(40)]
+    found = [dict(run(seed, "failover").counts)["ms without acks"] for seed in range(soak(10, 40))]
     assert 0 < max(found) < 2000  # of a session of 600

@@ -8,6 +8,7 @@ import sys
 from random import Random
 
 import pytest
+from rounds import soak
 
 from liftbridge.raft import Entry, EntryKind, Members, Raft, Ready, Snapshot, SnapshotMeta
 from liftbridge.sim.consensus import PROFILES, run
@@ -18,11 +19,12 @@ from liftbridge.sim.raft_storage import Storage
 from liftbridge.sim.scheduler import SECOND, Scheduler
 from liftbridge.sim.seeds import Sum, profile_of, runs
 
-SEEDS = 20  # of each profile
+SEEDS = soak(10, 20)  # of each profile
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.soak
 def test_simulated_raft_groups_keep_the_invariants(profile):
     total = Sum()
     for result in runs("consensus", 10_000, SEEDS, profile):
