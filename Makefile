@@ -19,7 +19,7 @@ help:
 	@echo "make build   make .venv with liftbridge in it"
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
 	@echo "make test    run the tests"
-	@echo "make test-fast  run those that start no processes and are not marked slow, in two minutes"
+	@echo "make test-fast  run the unit tests that are not marked slow"
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
 	@echo "make mutants  change MUTANTS='liftbridge.raft.quorum.*' in many ways; the tests must notice (docs/testing.md)"
 	@echo "make torture kills, disk errors and losses of power under the log, for long (docs/testing.md)"
@@ -66,20 +66,23 @@ $(VENV)/.check: $(VENV)/.built
 	$(PIP) install --quiet --group check --group proto --group wheel
 	touch $@
 
-# Tests of a file that start servers stay together, as they share them (tests/conftest.py). They often wait for their
-# servers, so there is one process more than cores.
-test test-fast: WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
+# The tests of a file stay together, because they share servers, and tests/conftest.py orders the files. Tests spend
+# more time waiting for their servers than computing, so there are several workers for each core.
+CORES := $(shell getconf _NPROCESSORS_ONLN)
+test: WORKERS ?= $(shell expr 2 \* $(CORES) + 3)
 test: $(VENV)/.test
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
+UNIT_TESTS := backup broker log metadata native queues raft replication sim
+test-fast: WORKERS ?= $(shell expr $(CORES) + 1)
 test-fast: $(VENV)/.test
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal --hypothesis-profile fast \
-	  -m "not server and not slow"
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" \
+	  $(UNIT_TESTS:%=tests/%) $(wildcard tests/test_*.py)
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: $(VENV)/.test
 	$(BIN)/python -m pytest tests/clustering/test_rollback.py
-	$(BIN)/python -m pytest -m soak
+	$(BIN)/python -m pytest -m "soak or hypothesis"
 
 MUTANTS ?= liftbridge.raft.*
 mutants: $(VENV)/.test

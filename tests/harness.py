@@ -6,6 +6,7 @@ Ports come from `ports.py` at the first start. They are kept over restarts, as c
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -45,8 +46,6 @@ TEST_SETTINGS = {
     "clustering.leader.rebalance.enabled": "false",
     "streams.cleaner.interval": "87600h",
 }
-
-_STARTER = Starter()
 
 METHODS = {
     "CreateStream": ("unary_unary", "CreateStreamRequest", "CreateStreamResponse"),
@@ -106,6 +105,12 @@ def freeze(pid: int) -> None:
             time.sleep(0.001)
 
 
+@functools.cache
+def _starter(sources: str) -> Starter:
+    """Return the starter for the sources of a released version, or for this checkout if they are empty."""
+    return Starter(sources=sources)
+
+
 def start_command(
     arguments: Sequence[str],
     environment: dict[str, str] | None = None,
@@ -124,7 +129,7 @@ def _start(
 ) -> subprocess.Popen[bytes] | Process:
     environment = dict(os.environ) if environment is None else environment
     if AVAILABLE:
-        return _STARTER.command(command[1:], environment, files, folder)
+        return _starter("").command(command[1:], environment, files, folder)
     stdin, stdout, stderr = files or (subprocess.PIPE,) * 3
     return subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment, cwd=folder)
 
@@ -291,11 +296,12 @@ class Server:
         command = self.command()
         environment = {**os.environ, **self._test_environment(), **self.environment}
         # A fork cannot preload libraries, nor import other modules than its parent.
-        can_fork = not self.prefix and not any(
-            name.startswith(("LD_", "PYTHON")) for name in self.environment
-        )
-        if AVAILABLE and can_fork:
-            self.process = _STARTER.start(command[1:], environment)
+        special = {name for name in self.environment if name.startswith(("LD_", "PYTHON"))}
+        sources = self.environment.get("PYTHONPATH", "")
+        if sources and Path(sources, "liftbridge").is_dir():
+            special.remove("PYTHONPATH")
+        if AVAILABLE and not self.prefix and not special:
+            self.process = _starter(sources).start(command[1:], environment)
         else:
             self.process = subprocess.Popen(
                 command,

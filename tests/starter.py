@@ -1,8 +1,8 @@
 """Starts servers, other commands and benchmarks as forks of a process that has imported their modules.
 
-Importing takes most of the time of a start, and tests start commands by the thousand. A fork is a real
-process and does what `python WORDS` does, with the same arguments, environment, input and output. It is a
-child of the process that asks for it, which can wait for it.
+Tests start thousands of servers and commands, and importing takes about ten times as long as the rest of a
+start. A fork is a real process and does what `python WORDS` does, with the same arguments, environment, input
+and output. It is a child of the process that asks for it, which can wait for it.
 
 A benchmark and `liftbridge dev` start programs of ours in turn. They get a process of their own that forks
 those, and `subprocess.Popen` asks it.
@@ -20,6 +20,7 @@ import gc
 import importlib
 import json
 import os
+import pkgutil
 import runpy
 import signal
 import socket
@@ -27,10 +28,11 @@ import subprocess
 import sys
 import threading
 import time
+import types
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NoReturn
 
 import no_sync
 
@@ -40,20 +42,9 @@ _SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER: who adopts grandchildren whose parent
 _PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
 _MOST = 1 << 20  # bytes of a request
 COMMAND = "liftbridge.cli.main"
-# The modules of those that tests start often.
-COMMANDS = (
-    "cluster",
-    "context",
-    "cursor",
-    "events",
-    "group",
-    "log_tools",
-    "publish",
-    "sim",
-    "stream",
-    "subscribe",
-    "top",
-)
+# What commands import only when they need it, in addition to the modules of `liftbridge.cli`.
+_DEFERRED = ("liftbridge.bench.main", "liftbridge.client.sync", "difflib")
+_ONLY_SERVERS = "--only-servers"
 
 # Linux only: elsewhere nobody but the first process adopts.
 AVAILABLE = sys.platform == "linux"
@@ -130,9 +121,10 @@ class Process:
 
 class Starter:
     """The process that forks; it starts with the first command, and ends with the tests. Or it is the one at
-    the other end of `connected`."""
+    the other end of `connected`. With `sources`, it starts servers of the release in that directory."""
 
-    def __init__(self, connected: socket.socket | None = None) -> None:
+    def __init__(self, connected: socket.socket | None = None, *, sources: str = "") -> None:
+        self._variables = {"PYTHONPATH": sources} if sources else {}
         self._asking = threading.Lock()
         self._socket = connected
 
@@ -192,11 +184,11 @@ class Starter:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             process = subprocess.Popen(
-                [sys.executable, __file__, str(theirs.fileno())],
+                [sys.executable, __file__, str(theirs.fileno()), *[_ONLY_SERVERS] * bool(self._variables)],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,  # no terminal, so that output is buffered as in a pipe
                 pass_fds=[theirs.fileno()],
-                env={**os.environ, **no_sync.preload()},  # a fork cannot preload it
+                env={**os.environ, **self._variables, **no_sync.preload()},  # a fork cannot preload it
                 **OWN_GROUP,
             )
 
@@ -264,18 +256,21 @@ def fork_servers() -> int:
     import anyio
     import trio
 
-    for name in (
-        "liftbridge.bench.main",
-        *(f"liftbridge.cli.{name}" for name in ("main", "server", *COMMANDS)),
-    ):
+    from liftbridge import cli
+
+    gc.disable()
+    names = [COMMAND, "liftbridge.cli.server", "encodings.idna"]
+    if _ONLY_SERVERS not in sys.argv:
+        names += [*_DEFERRED, *(each.name for each in pkgutil.iter_modules(cli.__path__, "liftbridge.cli."))]
+    for name in names:
         importlib.import_module(name)
     # Import what AnyIO needs with Trio and with asyncio.
     trio.run(anyio.sleep, 0)
     anyio.run(anyio.sleep, 0)
     if sys.version_info < (3, 14):
         import trio_asyncio  # noqa: F401 - with the first connection to NATS
-    gc.collect()
     gc.freeze()  # for good: a collection would copy all that a fork shares with this process
+    gc.enable()
     return fork_each(socket.socket(fileno=int(sys.argv[1])), bound=True)
 
 
@@ -330,6 +325,12 @@ def serve(words: list[str], environment: dict[str, str], folder: str, files: lis
             return fork_each(theirs)
         theirs.close()
         start_by_forks(Starter(ours))
+    if words[0] == "-c":
+        sys.argv = ["-c", *words[2:]]
+        sys.path.insert(0, "")
+        main = sys.modules["__main__"] = types.ModuleType("__main__")
+        exec(compile(words[1], "<string>", "exec"), vars(main))
+        return 0
     if words[0] != "-m":
         sys.argv = words
         sys.path.insert(0, str(Path(words[0]).parent))
@@ -351,6 +352,23 @@ def start_by_forks(starter: Starter) -> None:
     subprocess.Popen = popen  # type: ignore[assignment, misc]
 
 
+def exit_without_teardown(status: int | None) -> NoReturn:
+    """Exit as the children of `multiprocessing` do. Freeing all modules would copy every page that a fork
+    shares with its parent, which takes longer than most commands."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        if not stream.closed:
+            stream.flush()
+    os._exit(status or 0)
+
+
 if __name__ == "__main__":
     del sys.path[0]  # the folder of this file
-    sys.exit(fork_servers())
+    try:
+        exit_status = fork_servers()
+    except SystemExit as stop:
+        if not isinstance(stop.code, int | None):
+            raise
+        exit_status = stop.code
+    exit_without_teardown(exit_status)

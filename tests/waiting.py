@@ -15,7 +15,7 @@ import anyio
 # Seconds after which a test gives up. Only failing tests wait so long.
 TIMEOUT = 30.0
 _MIN_DELAY = 0.005
-_MAX_DELAY = 0.05
+_MAX_DELAY = 0.1
 
 
 def until(

@@ -7,14 +7,14 @@ from cli_support import CONFIG
 from harness import Server
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def shared(tmp_path_factory):
     """A server with cursors and the activity stream."""
     with Server(tmp_path_factory.mktemp("shared"), CONFIG) as running:
         yield running
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def stubs(shared):
     """grpcio stubs for the server, to check results independently of the client that commands use."""
     return shared.api()

@@ -11,19 +11,19 @@ from harness import Server
 SHARED = {"cursors.stream.partitions": 1, "activity.stream.enabled": True}
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with Server(tmp_path_factory.mktemp("conformance"), SHARED) as running:
         yield running
         assert "Traceback" not in running.log
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def api(server):
     return Api(server)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def nats(server):
     with NatsClient(server.nats_url) as client:
         yield client
