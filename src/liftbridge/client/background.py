@@ -18,8 +18,10 @@ Tests: tests/client/test_client_lifespans.py.
 from __future__ import annotations
 
 import contextvars
+import socket
 import sys
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -197,9 +199,23 @@ def current_clock() -> Callable[[], float]:
     return asyncio.get_running_loop().time
 
 
-def callbacks_know_their_loop() -> bool:
-    """Whether the callbacks of sockets can use the running loop of asyncio. Those of trio-asyncio cannot."""
-    return type(_running_loop()).__module__.partition(".")[0] in ("asyncio", "uvloop")
+async def call_when_readable(watched: socket.socket, callback: Callable[[], None]) -> None:
+    """Call a function whenever a socket is readable, until cancelled. It may run outside of a task.
+
+    On asyncio, each wait of anyio registers the socket anew and wakes a task, which a callback saves. The
+    default loop of Windows has no such callbacks, and those of trio-asyncio cannot use their loop.
+    """
+    loop: Any = _running_loop()
+    if type(loop).__module__.partition(".")[0] in ("asyncio", "uvloop"):
+        with suppress(NotImplementedError):
+            loop.add_reader(watched.fileno(), callback)
+            try:
+                await anyio.sleep_forever()
+            finally:
+                loop.remove_reader(watched.fileno())
+    while True:
+        await anyio.wait_readable(watched)
+        callback()
 
 
 def _running_loop() -> object:
@@ -228,7 +244,7 @@ __all__ = [
     "Background",
     "DetachedTask",
     "Job",
-    "callbacks_know_their_loop",
+    "call_when_readable",
     "cancels_current_task",
     "current_clock",
     "for_signals",

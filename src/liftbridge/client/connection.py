@@ -1,9 +1,8 @@
 """One HTTP/2 connection to a server, and the gRPC calls on it. It uses anyio, so it runs on Trio and asyncio.
 
-Two tasks own a connection: the reader parses frames and passes their contents to the calls, and the writer
-sends. A message that comes alone needs neither (`direct_socket.py`). A third task checks whether a silent
-server still responds. `liftbridge.http2` parses the frames. docs/networking.md explains why neither purerpc's
-client nor h2 is used.
+`transport.py` moves the bytes, and `liftbridge.http2` parses the frames, whose contents go to the calls. A
+task checks whether a silent server still responds. docs/networking.md explains why neither purerpc's client
+nor h2 is used.
 
 Invariants:
 - The window of the connection is renewed when data arrives, and the window of a call when its reader takes
@@ -20,18 +19,15 @@ from __future__ import annotations
 import ssl
 import struct
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from types import MappingProxyType
 from typing import NoReturn
 
 import anyio
-import anyio.abc
-from anyio.abc import SocketAttribute
-from anyio.streams.tls import TLSAttribute
 
 from liftbridge import http2
 from liftbridge.client.background import current_clock, protected
 from liftbridge.client.credentials import Credentials
-from liftbridge.client.direct_socket import DirectSocket
 from liftbridge.client.errors import (
     ResponseTooLargeError,
     RpcError,
@@ -45,6 +41,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.header_blocks import BlockDecoder, is_grpc, method_headers, status_error
 from liftbridge.client.options import Options
 from liftbridge.client.socket_errors import ONLY_TLS, is_alert, is_tls, other_protocol, words
+from liftbridge.client.transport import SocketTransport, Transport, connect_socket
 from liftbridge.client.wakeups import Wakeup
 from liftbridge.credentials import HEADER, is_loopback
 from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
@@ -67,11 +64,6 @@ _TAKE = 64 * 1024  # messages a reader gets at once
 _TAKE_IN_TURN = 32 * 1024  # bytes that `Call.on_messages` gets; more is worth waking a task
 _WORTH_AN_UPDATE = 1 << 20  # of the connection's window
 _LENGTH = struct.Struct(">L")
-# A frame's length and kind, its flags and its call; then the prefix of its first message.
-FRAME_AND_PREFIX = struct.Struct(">IBIBI")
-
-# What a transport raises when its connection is gone.
-_BROKEN = (OSError, anyio.BrokenResourceError, anyio.ClosedResourceError)
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
     ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
@@ -217,19 +209,6 @@ class Call:
         elif not self._hand_over():
             self._wake()
 
-    def take_single(self, message: bytes) -> bool:
-        """As `feed`, for a whole message that `on_messages` takes now. False: nothing has happened."""
-        if (
-            self.on_messages is None
-            or not self._needed
-            or self._inbound
-            or len(message) > self._connection.options.max_message_bytes
-            or not self.on_messages([message])
-        ):
-            return False
-        self._give_back(PREFIX_SIZE + len(message))
-        return True
-
     def _wake(self) -> None:
         if self._arrived is not None:
             self._arrived.set()
@@ -365,11 +344,12 @@ class Connection:
 
     def __init__(
         self,
-        transport: anyio.abc.ByteStream,
+        transport: Transport,
         address: str,
         scheme: str,
         options: Options,
         credentials: Credentials | None = None,
+        metadata: Mapping[str, str] = NO_METADATA,
     ) -> None:
         self.address = address
         self.options = options
@@ -381,11 +361,11 @@ class Connection:
         self.waiting: set[Call] = set()
         """Calls that wait for room to send."""
         self._tls_failed = False
-        self._transport = transport
-        self._socket = DirectSocket(transport)
+        self.transport = transport
         self._now = current_clock()
         head = {":method": "POST", ":scheme": scheme, ":authority": address}
         self._head = b"".join(http2.literal(name, value) for name, value in head.items())
+        self._metadata = b"".join(http2.literal(name, value) for name, value in metadata.items())
         self._credentials = credentials
         self._frames = http2.FrameReader(_MAX_FRAME_SIZE)
         self._decoder = BlockDecoder(_MAX_HEADER_BLOCK)
@@ -401,11 +381,8 @@ class Connection:
         self._block_flags = 0
         self._heads: dict[int, dict[str, str]] = {}  # response headers of open calls
         self._window_owed = 0
-        self._out: list[bytes] = []
-        self._out_size = 0
-        self._sent_size = 0
+        self._written = 0
         self._sent = Wakeup()
-        self._wake = anyio.Event()
         self._settled = anyio.Event()
         self._has_settings = False
         self._slot = Wakeup()
@@ -433,12 +410,11 @@ class Connection:
         try:
             with self._scope:
                 async with anyio.create_task_group() as tasks:
-                    tasks.start_soon(protected(self._read))
-                    tasks.start_soon(protected(self._write))
+                    tasks.start_soon(protected(self._transfer))
                     tasks.start_soon(protected(self._keep_alive))
         finally:
             self.close("the client was closed")
-            await anyio.aclose_forcefully(self._transport)
+            self.transport.close()
 
     async def ready(self) -> None:
         """Wait for the settings, which only a server sends. Raises UnavailableError if it ends before."""
@@ -487,27 +463,19 @@ class Connection:
         if not self._calls:
             self.close("the client has replaced it")
 
-    async def _read(self) -> None:
+    async def _transfer(self) -> None:
         reason = "the server has closed it"
         try:
-            await self._receive()
-        except anyio.EndOfStream:
-            pass
-        except _BROKEN as error:
+            await self.transport.run(self._take, self._on_sent)
+        except OSError as error:
             reason = words(error)
             self._tls_failed = is_tls(error)
         except ConnectionFailure as failure:
             reason = f"the server breaks HTTP/2: {failure}"
         self.close(reason)
 
-    async def _receive(self) -> None:
-        """Handle what the server sends until it closes the connection. Raises as the transport does."""
-        await self._socket.read(self._take)
-
     def _take(self, received: bytes) -> None:
         self.last_received = self._now()
-        if self._take_single(received):
-            return
         if not self._has_settings and is_alert(received):
             self._tls_failed = True
             self.close(ONLY_TLS)
@@ -518,49 +486,11 @@ class Connection:
         for kind, flags, call_id, payload in self._frames.frames(received):
             self._handle(kind, flags, call_id, payload)
 
-    def _take_single(self, received: bytes) -> bool:
-        """Take a short way if a read is one DATA frame with one message. False: nothing has happened."""
-        size = len(received)
-        if (
-            not FRAME_AND_PREFIX.size <= size <= _TAKE_IN_TURN
-            or self._block is not None
-            or self._frames.pending
-        ):
-            return False
-        length_and_kind, flags, call_id, compressed, length = FRAME_AND_PREFIX.unpack_from(received)
-        call, payload = self._calls.get(call_id), PREFIX_SIZE + length
-        if (
-            call is None
-            or flags
-            or compressed
-            or length_and_kind != payload << 8 | http2.DATA
-            or length != size - FRAME_AND_PREFIX.size
-            or not call.take_single(received[FRAME_AND_PREFIX.size :])
-        ):
-            return False
-        self._give_back(payload)
-        return True
-
     def _give_back(self, size: int) -> None:
         self._window_owed += size
         if self._window_owed >= _WORTH_AN_UPDATE:
             self.write(http2.window_update(0, self._window_owed))
             self._window_owed = 0
-
-    async def _write(self) -> None:
-        while True:
-            while not self._out:
-                self._wake = anyio.Event()
-                await self._wake.wait()
-            data = b"".join(self._out)
-            self._out = []
-            try:
-                await self._transport.send(data)
-            except _BROKEN as error:
-                self._tls_failed = is_tls(error)
-                self.close(words(error))
-                return
-            self._note_sent(len(data))
 
     @property
     def ping_interval(self) -> float:
@@ -634,7 +564,7 @@ class Connection:
         return self._add_call(call_id, method, token, token_is_new)
 
     def _header_block(self, method: str, timeout: float | None, token: str) -> bytes:
-        block = self._head + method_headers(method, timeout)  # pseudo-headers come first
+        block = self._head + method_headers(method, timeout) + self._metadata  # pseudo-headers come first
         return block + http2.literal(HEADER, f"Bearer {token}") if token else block
 
     def _add_call(self, call_id: int, method: str, token: str, token_is_new: bool) -> Call:
@@ -724,18 +654,15 @@ class Connection:
     # Writing.
 
     def write(self, frames: bytes) -> None:
-        """Append complete frames to what the writer sends."""
-        self._out.append(frames)
-        self._out_size += len(frames)
-        self._wake.set()
+        """Send complete frames soon."""
+        self._written += len(frames)
+        self.transport.write(frames)
 
     def write_now(self, frames: bytes) -> None:
-        """As `write`, for frames that somebody waits for. They need no task if the writer is idle."""
+        """As `write`, for frames that somebody waits for."""
+        self._written += len(frames)
         try:
-            count = 0 if self._out_size else self._socket.write(frames)
-            self._sent_size += count
-            if count < len(frames):
-                self.write(frames[count:])
+            self.transport.write_now(frames)
         except BaseException:  # from a signal handler, such as Ctrl-C; the socket may have a part of a frame
             self.close("a write was interrupted")
             raise
@@ -751,18 +678,15 @@ class Connection:
 
     def send_room(self) -> int:
         """How many bytes of DATA may be written now: the lesser of window and buffer."""
-        return min(self.send_window, self.options.write_buffer - self._out_size)
+        return min(self.send_window, self.options.write_buffer - self.transport.unsent)
 
     async def flushed(self) -> None:
         """Wait until the socket has what was written so far, or the connection is lost."""
-        wanted = self._sent_size + self._out_size
-        while self._sent_size < wanted and self.lost is None:
+        wanted = self._written
+        while self._written - self.transport.unsent < wanted and self.lost is None:
             await self._sent.wait()
 
-    def _note_sent(self, size: int) -> None:
-        """The writer has sent so many bytes."""
-        self._out_size -= size
-        self._sent_size += size
+    def _on_sent(self) -> None:
         self._sent.wake()
         self._wake_senders()
 
@@ -909,60 +833,47 @@ async def _answer(call: Call) -> bytes:
 
 
 async def open_connection(
-    address: str, tls: ssl.SSLContext | None, options: Options, credentials: Credentials | None = None
+    address: str,
+    tls: ssl.SSLContext | None,
+    options: Options,
+    credentials: Credentials | None = None,
+    metadata: Mapping[str, str] = NO_METADATA,
 ) -> Connection:
-    """Connect to a server; the caller then runs `Connection.run`. Arguments and errors: `open_transport`.
+    """Connect to "host:port"; the caller then runs `Connection.run`. Each call carries `credentials` and
+    `metadata`.
 
-    `credentials` identify the client in each call. TlsError is also raised if they would cross the network in
-    plain text.
+    Raises:
+        UnavailableError: the server cannot be reached.
+        TlsError: TLS has failed, or the credentials would cross the network in plain text.
+        ValueError: the address is not of the form host:port.
     """
-    transport = await open_transport(address, tls, options)
-    if credentials is not None and tls is None:
-        remote = transport.extra(SocketAttribute.remote_address)  # noqa: S610  # not Django
-        if not is_loopback(str(remote[0])):
-            await anyio.aclose_forcefully(transport)
+    host, port = split_address(address)
+    with ExitStack() as on_failure:
+        try:
+            with anyio.fail_after(options.connect_timeout):
+                transport = SocketTransport(await connect_socket(host, port))
+                on_failure.callback(transport.close)
+                remote = transport.socket.getpeername()[0]
+                if tls is not None:
+                    await transport.start_tls(tls, host)
+        except TimeoutError:
+            text = f"cannot connect to {address}: no answer in {options.connect_timeout:g} s"
+            raise UnavailableError(StatusCode.UNAVAILABLE, text) from None
+        except OSError as error:
+            kind = TlsError if is_tls(error) else UnavailableError
+            raise kind(StatusCode.UNAVAILABLE, f"cannot connect to {address}: {words(error)}") from error
+        if transport.tls is not None and transport.tls.selected_alpn_protocol() not in ("h2", None):
+            text = f"cannot connect to {address}: it does not offer HTTP/2 over TLS"
+            raise TlsError(StatusCode.UNAVAILABLE, text)
+        if credentials is not None and tls is None and not is_loopback(remote):
             text = f"the token is not sent to {address} in plain text: connect with TLS"
             raise TlsError(StatusCode.UNAVAILABLE, text)
-    return Connection(transport, address, scheme_of(tls), options, credentials)
+        on_failure.pop_all()
+    return Connection(transport, address, scheme_of(tls), options, credentials, metadata)
 
 
 def scheme_of(tls: ssl.SSLContext | None) -> str:
     return "http" if tls is None else "https"
-
-
-async def open_transport(address: str, tls: ssl.SSLContext | None, options: Options) -> anyio.abc.ByteStream:
-    """Connect to a server, for a `Connection`.
-
-    Args:
-        address: "host:port".
-        tls: the context for TLS, None for plaintext.
-        options: time-outs and bounds.
-
-    Raises:
-        UnavailableError: it cannot be reached, or does not speak TLS as it should.
-        ValueError: the address is not of the form host:port.
-    """
-    host, port = split_address(address)
-    try:
-        with anyio.fail_after(options.connect_timeout):
-            transport: anyio.abc.ByteStream
-            if tls is None:
-                transport = await anyio.connect_tcp(host, port)
-            else:
-                transport = await anyio.connect_tcp(
-                    host, port, tls=True, ssl_context=tls, tls_standard_compatible=False
-                )
-    except TimeoutError:
-        text = f"cannot connect to {address}: no answer in {options.connect_timeout:g} s"
-        raise UnavailableError(StatusCode.UNAVAILABLE, text) from None
-    except (OSError, anyio.BrokenResourceError, anyio.EndOfStream) as error:
-        kind = TlsError if is_tls(error) else UnavailableError
-        raise kind(StatusCode.UNAVAILABLE, f"cannot connect to {address}: {words(error)}") from error
-    if tls is not None and transport.extra(TLSAttribute.alpn_protocol) not in ("h2", None):  # noqa: S610  # not Django
-        await anyio.aclose_forcefully(transport)
-        text = f"cannot connect to {address}: it does not offer HTTP/2 over TLS"
-        raise TlsError(StatusCode.UNAVAILABLE, text)
-    return transport
 
 
 def split_address(address: str) -> tuple[str, int]:

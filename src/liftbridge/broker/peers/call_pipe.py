@@ -14,7 +14,7 @@ from typing import Protocol, TypeAlias
 
 import trio
 
-from liftbridge.client.connection import Call, Connection, open_transport, scheme_of
+from liftbridge.client.connection import Call, Connection, open_connection
 from liftbridge.client.errors import RpcError, StatusCode, TlsError
 from liftbridge.client.options import Options
 from liftbridge.grpc_messages import message_frame
@@ -22,7 +22,7 @@ from liftbridge.rpc import RawCall, RpcFailedError
 from liftbridge.sockets import Turn
 
 from . import link_limits
-from .link_connection import LinkConnection
+from .link_connection import read_in_poller
 from .model import HandshakeError, LinkError, Purpose, Reason
 
 SERVICE = "liftbridge.Peers"
@@ -196,14 +196,14 @@ async def dial(
     host, port = address
     where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
-        transport = await open_transport(where, tls, _OPTIONS[purpose])
+        connection = await open_connection(where, tls, _OPTIONS[purpose])
     except TlsError as error:
         raise _failed_tls(error) from error
     except RpcError as error:
         raise LinkError(error.message) from error
     except ValueError as error:
         raise LinkError(str(error)) from error
-    connection = LinkConnection(transport, where, scheme_of(tls), _OPTIONS[purpose], turn)
+    read_in_poller(connection, turn)
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)
