@@ -6,7 +6,7 @@
 from liftbridge.reasons import reason_in_text
 
 cdef enum:
-    REASON_CODE_FIELD = 85
+    REASON_CODE_FIELD = 1085
     REASON_CODE_TAG_BYTES = 2
     MAX_CACHED_REFUSALS = 256
 
