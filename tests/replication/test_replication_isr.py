@@ -36,6 +36,16 @@ def test_replica_with_all_committed_records_joins_isr():
     assert machine.propose(2.0) == change("a", "b")
 
 
+def test_withdrawn_replica_joins_isr_only_after_it_has_caught_up_again():
+    machine = leader(log_of((2, 6)))
+    machine.handle_fetch(said("b", 6), 1.0)
+    machine.metadata(partition(("a", "c"), epoch=8), BROKER_EPOCHS, 2.0)
+    machine.followed("b", 1, 1.5)
+    assert machine.propose(2.0) is None
+    machine.handle_fetch(said("b", 6, session=2), 3.0)
+    assert machine.propose(3.0) == change("a", "c", "b", epoch=8)
+
+
 def test_replica_below_epoch_start_does_not_join_isr():
     log = log_of((2, 6))
     machine = leader(log, ("a", "c"), high_watermark=2)

@@ -11,7 +11,9 @@ epoch lasts. So its members stay in the maximal set until the partition epoch ch
 
 A replica is added if it has everything that may be committed. Its position, reported in this leader epoch,
 must include the high watermark and the start of the epoch. Its broker must be active under the broker epoch
-that it reported. And it must have caught up lately, because otherwise it would soon be removed again.
+that it reported. And it must have caught up lately, because otherwise it would soon be removed again. If it
+has left the ISR, it must have caught up since then: a replica that withdraws because its log has failed has
+often reported a complete log just before.
 
 A replica is removed if it has not caught up within the maximum lag. Followers rely on this: a leader that
 commits nothing for longer counts as stalled (`Fetcher.stalled_for` in `broker/replication`). A replica is
@@ -202,6 +204,7 @@ class InSync:
             and progress.position(basis.durable) >= needed
             and progress.broker_epoch == self._broker_epochs.get(broker)
             and now - progress.last_caught_up <= self._max_lag
+            and progress.last_caught_up >= progress.left_isr_at
         )
 
 

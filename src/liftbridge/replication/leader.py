@@ -368,7 +368,11 @@ class Leader:
             return not self.retired
         self._check_followers_again()
         self._broker_epochs = broker_epochs
+        in_sync = self.isr.committed
         self.isr.metadata(partition, broker_epochs)
+        for broker in in_sync:
+            if broker not in self.isr.committed and broker in self.followers:
+                self.followers[broker].left_isr_at = now
         self._count_isr()
         if partition.epoch >= self.isr.epoch:
             self._replicas = partition.replicas

@@ -35,6 +35,7 @@ class Progress:
             it followed this leader then or later. The arrival of a fetch position proves nothing, because it
             may have been delayed.
         last_caught_up: see above; NEVER if it never was.
+        left_isr_at: when the leader learned that it had left the ISR; NEVER if it has not.
     """
 
     broker_epoch: int = 0
@@ -49,6 +50,7 @@ class Progress:
     last_fetch: float = NEVER
     followed_at: float = NEVER
     last_caught_up: float = NEVER
+    left_isr_at: float = NEVER
     _mark_offset: int | None = None
     _mark_time: float = NEVER
 
