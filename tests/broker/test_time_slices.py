@@ -9,7 +9,7 @@ from liftbridge.broker.time_slices import (
     LINES_PER_PERIOD,
     PARTITIONS_PER_SLICE,
     BurstLogger,
-    GradualStarter,
+    Pacer,
     in_slices,
 )
 
@@ -36,33 +36,20 @@ async def test_other_tasks_run_between_slices():
     assert turns >= 4
 
 
-async def test_tasks_start_in_order_a_few_at_a_time():
-    started, most = [], 0
+async def test_paced_tasks_continue_a_few_at_a_time():
+    pacer, continued, most = Pacer(), [], 0
+
+    async def task():
+        await pacer.wait()
+        continued.append(None)
+
     async with trio.open_nursery() as nursery:
-        starter = GradualStarter(nursery)
-
-        def task(number):
-            async def run():
-                started.append(number)
-
-            return run
-
-        async def watch():
-            nonlocal most
-            while len(started) < 5 * PARTITIONS_PER_SLICE:
-                before = len(started)
-                await trio.lowlevel.checkpoint()
-                most = max(most, len(started) - before)
-            nursery.cancel_scope.cancel()
-
-        for number in range(5 * PARTITIONS_PER_SLICE):
-            starter.start_soon(task(number))
-        nursery.start_soon(watch)
-        nursery.start_soon(starter.run)
-    assert sorted(started) == list(range(5 * PARTITIONS_PER_SLICE))
-    assert (
-        most <= 2 * PARTITIONS_PER_SLICE
-    )  # a pass of the event loop may see the end of one slice and the next
+        for _ in range(10 * PARTITIONS_PER_SLICE):
+            nursery.start_soon(task)
+        while (before := len(continued)) < 10 * PARTITIONS_PER_SLICE:
+            await trio.lowlevel.checkpoint()
+            most = max(most, len(continued) - before)
+    assert most <= 2 * PARTITIONS_PER_SLICE  # the order of tasks within an iteration is random
 
 
 def test_burst_of_lines_is_summed_up(caplog, monkeypatch):

@@ -1,15 +1,14 @@
 """Splits work on thousands of partitions into short slices, so that it does not delay heartbeats.
 
-Tasks that are started together all run their first step before the event loop checks any socket again. So
-`GradualStarter` starts a few at a time. `BurstLogger` limits the log lines about many partitions.
+Tasks that are woken together all run their next step before the event loop checks any socket again. So
+`Pacer` lets a few continue at a time. `BurstLogger` limits the log lines about many partitions.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from typing import TypeVar
 
 import trio
@@ -55,26 +54,13 @@ class BurstLogger:
         self._logger.log(logging.INFO if self._count <= LINES_PER_PERIOD else logging.DEBUG, text, *values)
 
 
-class GradualStarter:
-    """Starts tasks in a nursery, a few at a time and in order, while `run` runs. Tasks that have not started
-    when it is cancelled never do."""
+class Pacer:
+    """Lets at most `PARTITIONS_PER_SLICE` tasks continue in each iteration of the event loop, in order."""
 
-    def __init__(self, nursery: trio.Nursery) -> None:
-        self._nursery = nursery
-        self._waiting: deque[Callable[[], Awaitable[None]]] = deque()
-        self._news = trio.Event()
+    def __init__(self) -> None:
+        self._slots = trio.Semaphore(PARTITIONS_PER_SLICE)
 
-    def start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Start a task when its turn comes."""
-        self._waiting.append(task)
-        self._news.set()
-
-    async def run(self) -> None:
-        """Start tasks until cancelled."""
-        while True:
-            await self._news.wait()
-            self._news = trio.Event()
-            while self._waiting:
-                for _ in range(min(PARTITIONS_PER_SLICE, len(self._waiting))):
-                    self._nursery.start_soon(self._waiting.popleft())
-                await trio.lowlevel.checkpoint()
+    async def wait(self) -> None:
+        """Wait for the turn of this task."""
+        await self._slots.acquire()  # a checkpoint, so the slot is taken until the next iteration
+        self._slots.release()

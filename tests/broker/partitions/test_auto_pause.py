@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 import uuid
 from types import SimpleNamespace
 
 import trio
-import trio.testing
 
-from liftbridge.broker.partitions.auto_pause import AutoPause, is_idle
+from liftbridge.broker.partitions.auto_pause import RETRY_DELAY, AutoPause, is_idle, seconds_until_idle
 from liftbridge.broker.partitions.partition import State
 from liftbridge.metadata.errors import MetadataCode, MetadataError
 
@@ -31,25 +31,6 @@ class Fake:
         self.data = SimpleNamespace(active_at=time.monotonic() - idle_seconds)
 
 
-async def paused_by(autopause, nursery, count):
-    """Run until so many partitions are paused. Returns them, with one list for each call."""
-    calls = []
-    done = trio.Event()
-
-    async def pause(partitions):
-        calls.append(list(partitions))
-        for partition in partitions:
-            partition.state = State.PAUSED
-            autopause.discard(partition)
-        if sum(map(len, calls)) >= count:
-            done.set()
-
-    nursery.start_soon(autopause.run, pause)
-    await done.wait()
-    nursery.cancel_scope.cancel()
-    return calls
-
-
 def test_partition_is_idle_without_messages_and_subscribers():
     assert is_idle(Fake(idle_seconds=1.1))
     assert not is_idle(Fake(idle_seconds=0.9))
@@ -65,82 +46,45 @@ def test_partition_is_idle_without_messages_and_subscribers():
         assert not is_idle(partition)
 
 
-async def test_idle_partitions_of_a_stream_are_paused_together(nursery):
-    autopause = AutoPause()
-    orders = [Fake(number, idle_seconds=5) for number in range(10_000)]
-    other = Fake(
-        stream=SimpleNamespace(name="other", stream_id=uuid.UUID(int=2), mirror=None), idle_seconds=5
-    )
-    fresh = Fake(10_000)
-    never = Fake(10_001, limit_ms=0, idle_seconds=5)
-    for partition in (*orders, other, fresh, never):
-        autopause.add(partition)
-    calls = await paused_by(autopause, nursery, 10_001)
-    assert sorted(map(len, calls)) == [1, 10_000]
-    assert (fresh.state, never.state) == (State.LEADING, State.LEADING)
-    assert len(autopause) == 1
+def test_message_postpones_the_pause():
+    partition = Fake(limit_ms=3_600_000, idle_seconds=3000)
+    assert 0 < seconds_until_idle(partition) <= 600
+    partition.data.active_at = time.monotonic()
+    assert 600 < seconds_until_idle(partition) <= 3600
+    assert seconds_until_idle(Fake(limit_ms=0, idle_seconds=5)) == math.inf
 
 
-async def test_message_postpones_the_pause(nursery):
-    autopause = AutoPause()
-    partition = Fake(limit_ms=200, idle_seconds=0.15)
-    autopause.add(partition)
-    active = partition.data.active_at = time.monotonic()
-    await paused_by(autopause, nursery, 1)
-    assert time.monotonic() - active >= 0.2
-
-
-async def test_idle_partition_that_is_moving_is_paused_afterwards(nursery):
-    autopause = AutoPause()
+def test_idle_partition_that_is_moving_is_paused_afterwards():
     partition = Fake(idle_seconds=5)
     partition.model.moving = True
-    autopause.add(partition)
-
-    async def end_move():
-        await trio.testing.wait_all_tasks_blocked()
-        partition.model.moving = False
-
-    nursery.start_soon(end_move)
-    assert await paused_by(autopause, nursery, 1) == [[partition]]
+    assert seconds_until_idle(partition) == RETRY_DELAY
+    partition.model.moving = False
+    assert is_idle(partition)
 
 
-async def test_shorter_limit_interrupts_a_longer_wait(nursery):
-    autopause = AutoPause()
-    autopause.add(Fake(limit_ms=3_600_000))
-    soon = Fake(limit_ms=50)
-
-    async def add_later():
-        await trio.testing.wait_all_tasks_blocked()
-        autopause.add(soon)
-
-    nursery.start_soon(add_later)
-    assert await paused_by(autopause, nursery, 1) == [[soon]]
-
-
-async def test_failed_pause_is_retried(nursery):
-    autopause = AutoPause()
-    partition = Fake(limit_ms=1, idle_seconds=5)
-    autopause.add(partition)
-    attempts = []
-    done = trio.Event()
+async def test_idle_partitions_of_a_stream_are_paused_together(nursery, autojump_clock):
+    autopause, calls = AutoPause(), []
+    other = SimpleNamespace(name="other", stream_id=uuid.UUID(int=2), mirror=None)
 
     async def pause(partitions):
-        attempts.append(time.monotonic())
-        if len(attempts) == 2:
-            done.set()
+        calls.append(len(partitions))
+
+    nursery.start_soon(autopause.run, pause)
+    await trio.sleep(1)
+    async with trio.open_nursery() as requests:
+        for partition in (*map(Fake, range(100)), Fake(stream=other)):
+            requests.start_soon(autopause.request, partition)
+    assert sorted(calls) == [1, 100]
+
+
+async def test_failed_pause_is_retried_after_a_delay(nursery, autojump_clock):
+    autopause, attempts = AutoPause(), []
+
+    async def pause(partitions):
+        attempts.append(trio.current_time())
         raise MetadataError(MetadataCode.INTERNAL, "no known metadata leader")
 
     nursery.start_soon(autopause.run, pause)
-    await done.wait()
-    assert attempts[1] - attempts[0] >= 1.0
-    nursery.cancel_scope.cancel()
-
-
-def test_discarded_partitions_take_no_memory():
-    autopause = AutoPause()
-    for _ in range(10_000):
-        partition = Fake(limit_ms=3_600_000)
-        autopause.add(partition)
-        autopause.discard(partition)
-    assert len(autopause) == 0
-    assert len(autopause._heap) <= 65
+    await autopause.request(Fake())
+    await autopause.request(Fake())
+    assert attempts[1] - attempts[0] >= RETRY_DELAY

@@ -37,5 +37,7 @@ def test_only_offline_partitions_are_reopened():
 
 
 def test_impossible_event_raises_an_error():
-    with pytest.raises(ImpossibleTransitionError, match="the state paused got an impossible event: it leads"):
-        after(State.PAUSED, Event.LEADS)
+    with pytest.raises(
+        ImpossibleTransitionError, match="the state offline got an impossible event: it leads"
+    ):
+        after(State.OFFLINE, Event.LEADS)

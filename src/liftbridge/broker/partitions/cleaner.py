@@ -116,7 +116,8 @@ class Cleaner:
 
     def add(self, partition: Partition) -> None:
         """Clean a partition from now on, in the interval `cleaner_interval` of its settings."""
-        assert partition not in self._entries, f"{partition} is registered already"
+        if partition in self._entries:
+            return
         entry = self._entries[partition] = _Entry(partition)
         partition.data.on_segment_full = partial(self._on_segment_full, partition)
         self._schedule(entry, random.random() * _interval(partition))  # noqa: S311  # spreads load, no secret

@@ -30,7 +30,6 @@ from itertools import takewhile
 import trio
 
 from liftbridge.broker.partition_health import Cause, Problem
-from liftbridge.broker.partitions.offline import Offline
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import CleaningStoppedError, Log, LogClosedError, LogError, Throttle
@@ -147,7 +146,7 @@ class Eraser:
         """Return the progress of a partition. None if it has no erasures, or no usable log."""
         data = partition.data
         ended = partition.closing or partition.state in (State.DELETED, State.MOVED)
-        if partition not in self._partitions or ended or not data.is_open or isinstance(data.role, Offline):
+        if partition not in self._partitions or ended or not data.is_open or partition.offline is not None:
             return None
         log, progress = data.log, self._partitions[partition]
         if progress is None or progress.log is not log or progress.replacements != log.replacements:

@@ -14,31 +14,29 @@ from liftbridge.broker.partitions.role import Role, role_changes
 from liftbridge.broker.replication.fetcher import Fetcher
 
 
-class Following(Role):
+class FollowerRole(Role):
     """Follows the leader that the metadata names. `fetcher` is None without one."""
 
-    __slots__ = ("_data", "_ended", "fetcher")
+    __slots__ = ("_data", "fetcher")
 
     def __init__(self, data: ReplicaLog) -> None:
         super().__init__()
         self._data = data
-        self._ended = False
         self.fetcher: Fetcher | None = None
 
     def follow(self) -> None:
         """Follow the current leader, unless that is the case already."""
-        model, fetcher, services = self._data.model, self.fetcher, self._data.services
-        if self._ended:
+        model, fetcher, replicator = self._data.model, self.fetcher, self._data.services.replicator
+        if self.nursery is None:
             return
         if fetcher is not None:
             if fetcher.follows(model):
                 return
             fetcher.end()
             if not fetcher.is_idle:
-                services.spawn(partial(self._follow_later, fetcher))
+                self.spawn(partial(self._follow_later, fetcher))
                 return
             self.fetcher = None
-        replicator = services.replicator
         if model.leader and model.leader != replicator.broker and replicator.broker_epoch:
             self.fetcher = replicator.follow(self._data)
             role_changes.info("%s follows %s", self._data, model.leader)
@@ -50,14 +48,9 @@ class Following(Role):
 
     def end(self) -> None:
         """Stop fetching. The leader must not count this replica as a follower."""
-        self._ended = True
+        super().end()
         if self.fetcher is not None:
             self.fetcher.end()
-
-    async def idle(self) -> None:
-        """Wait for the end of a truncation."""
-        if self.fetcher is not None:
-            await self.fetcher.idle()
 
     def synced(self, offset: int) -> None:
         """Report to the leader what is on disk."""

@@ -1,6 +1,6 @@
 """The role of a replica whose log is unusable: it refuses messages with the reason.
 
-The supervisor opens the log again until that succeeds (`supervisor.py`). Meanwhile, publishers get negative
+Its task opens the log again until that succeeds (`lifecycle.py`). Meanwhile, publishers get negative
 acks. Otherwise they would wait for acks in vain.
 
 Tests: tests/broker/test_partition_health.py.
@@ -16,7 +16,7 @@ from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import Role
 
 
-class Offline(Role):
+class OfflineRole(Role):
     """Refuses messages until the log is open again.
 
     Arguments:
@@ -48,12 +48,16 @@ class Offline(Role):
         """Whether the log may lack messages that it once had."""
         return self.problem.cause is Cause.LOG_DAMAGED
 
+    @property
+    def refuses(self) -> bool:
+        """Whether NATS delivers messages. The subscription of a leader may have ended before it began."""
+        return self.refusals is not None and self.refusals.active
+
     async def refuse(self, group: str) -> None:
-        """Refuse messages from here on, in a queue group if there was no subscription yet."""
-        if self.refusals is None:
-            self.refusals = self._data.reception(self._sink, group)
-            # The partition has a more severe problem than a refused subscription.
-            await self.refusals.begin(lambda _: None)
+        """Subscribe in a queue group, to refuse messages from here on."""
+        self.refusals = self._data.reception(self._sink, group)
+        # The partition has a more severe problem than a refused subscription.
+        await self.refusals.begin(lambda _: None)
 
     def on_messages(self) -> None:
         """Send the negative acks for messages that have arrived."""

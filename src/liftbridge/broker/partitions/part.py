@@ -28,7 +28,7 @@ from liftbridge.broker.partitions.ingest import Ingest
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
 from liftbridge.broker.partitions.long_delays import Retentions
 from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.pausing import Pausing
+from liftbridge.broker.partitions.pausing import PauseManager
 from liftbridge.broker.partitions.publisher import Publisher
 from liftbridge.broker.partitions.readiness import READY, Readiness
 from liftbridge.broker.partitions.scrubber import Scrubber
@@ -113,7 +113,7 @@ class Partitions(Part):
             interval=config.streams.scrub_interval / 1e9,
         )
         self.readiness = Readiness(controller, self.streams, cluster.ask_broker, cluster.is_linked)
-        self.pausing = Pausing(controller, self.streams, self.readiness, time.time_ns)
+        self.pausing = PauseManager(controller, self.streams, self.readiness, time.time_ns)
         self.transfer = LeadershipTransfer(
             controller,
             self.streams,

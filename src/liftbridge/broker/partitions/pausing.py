@@ -42,7 +42,7 @@ class NoRoomError(Exception):
     """A resume would exceed the maximum number of partitions on this server. The text says so."""
 
 
-class Pausing:
+class PauseManager:
     """Pauses and resumes partitions, and makes them readonly. `clock` returns ns since the epoch."""
 
     def __init__(
@@ -176,3 +176,6 @@ class Pausing:
             return ResumeStream(name, stream.stream_id, chosen, self._clock())
 
         await self._controller.change(operation)
+
+
+Pausing = PauseManager

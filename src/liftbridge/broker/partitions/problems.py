@@ -2,7 +2,7 @@
 
 Several parts of the server can keep a partition from storing messages or from being read. Each `Source` has
 at most one problem at a time. NATS and a full disk affect all partitions, so these problems are looked up and
-not stored here. The problem of an unusable log belongs to the role `Offline` (`offline.py`).
+not stored here. The problem of an unusable log belongs to the role `OfflineRole` (`offline.py`).
 
 Invariant: a problem keeps the time at which it began, even if its description changes.
 

@@ -3,17 +3,18 @@
 | role | what it owns |
 |---|---|
 | `Leading` (`leading.py`) | the NATS subscription, the batch and the acks that wait, and the followers |
-| `Following` (`following.py`) | the fetches from the leader |
-| `Offline` (`offline.py`) | the problem of the log, and the subscription that refuses messages |
-| `Role` itself | nothing but refusals: the log is being opened or closed |
+| `FollowerRole` (`following.py`) | the fetches from the leader |
+| `OfflineRole` (`offline.py`) | the problem of the log, and the subscription that refuses messages |
+| `Role` itself | nothing but refusals: the log is being opened or closed, or the next role is about to begin
+|
 
 A replica stores messages while its role is `Leading`, and only then. `Partition.leading` returns that role,
 or None. In a paused partition with several replicas, it has no NATS subscription, and so gets no messages.
 
 Invariants:
-- A partition has one role at a time, and only `Partition._transition` replaces it. What the last one owned
-  ends with it.
-- A role that has ended stores nothing. The next one uses the log after `idle`.
+- A partition has one role at a time, and only `Partition.transition` replaces it. What the last one owned
+  ends with it, and its tasks are cancelled.
+- A role that has ended stores nothing. The next one uses the log after these tasks have ended.
 
 Tests: tests/broker/test_partition_health.py.
 """
@@ -21,6 +22,9 @@ Tests: tests/broker/test_partition_health.py.
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
+
+import trio
 
 from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.time_slices import BurstLogger
@@ -29,21 +33,30 @@ role_changes = BurstLogger(logging.getLogger("liftbridge.partition"))
 
 
 class Role:
-    """A replica whose log is being opened or closed. It stores nothing.
-
-    Arguments:
-        before: a role that has ended, and may still use the log.
+    """A replica between two roles. It stores nothing.
 
     Attributes:
         refusals: a subscription whose messages are refused, until another one replaces it. Otherwise
             publishers would wait for acks in vain.
+        nursery: in which the task of the replica runs a leader or follower. None once that is cancelled.
     """
 
-    __slots__ = ("_before", "refusals")
+    __slots__ = ("nursery", "refusals")
 
-    def __init__(self, refusals: Reception | None = None, before: Role | None = None) -> None:
+    def __init__(self, refusals: Reception | None = None) -> None:
         self.refusals = refusals
-        self._before = before
+        self.nursery: trio.Nursery | None = None
+
+    def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Start a task that is cancelled with the role, unless that has happened already."""
+        if self.nursery is not None:
+            self.nursery.start_soon(task)
+
+    def cancel(self) -> None:
+        """Cancel the tasks of the role."""
+        if self.nursery is not None:
+            self.nursery.cancel_scope.cancel()
+            self.nursery = None
 
     def take_refusals(self) -> Reception | None:
         """Return the subscription that refuses messages, for the next role."""
@@ -52,14 +65,10 @@ class Role:
 
     def end(self) -> None:
         """End everything that the role owns, at once."""
+        self.cancel()
         if self.refusals is not None:
             self.refusals.end()
             self.refusals = None
-
-    async def idle(self) -> None:
-        """Wait until a role that has ended no longer uses the log."""
-        if self._before is not None:
-            await self._before.idle()
 
     async def wait_subscribed(self) -> None:
         """Wait until NATS knows the current subjects, if the role stores messages."""

@@ -2,7 +2,7 @@
 
 * `OPENING`: the log is being opened, or the replica is about to lead or to follow.
 * `LEADING`, `FOLLOWING`: the role that the metadata assigns. Only a leader takes messages.
-* `OFFLINE`: the log is unusable. The supervisor opens it again until that succeeds (`supervisor.py`).
+* `OFFLINE`: the log is unusable. The task of the replica opens it again until that succeeds (`lifecycle.py`).
 * `PAUSED`, `DELETED`, `MOVED`, `CLOSED`: final states of the object. If the partition returns, as after a
   pause, a new object uses the same directory.
 
@@ -67,11 +67,18 @@ TRANSITIONS: Mapping[State, Mapping[Event, State]] = {
         **_ENDS,
     },
     State.LEADING: {Event.DEPOSED: State.FOLLOWING, Event.FAILED: State.OFFLINE, **_ENDS},
-    State.FOLLOWING: {Event.ELECTED: State.OPENING, Event.FAILED: State.OFFLINE, **_ENDS},
+    State.FOLLOWING: {
+        Event.FOLLOWS: State.FOLLOWING,
+        Event.ELECTED: State.OPENING,
+        Event.FAILED: State.OFFLINE,
+        **_ENDS,
+    },
     State.OFFLINE: {Event.REOPENED: State.OPENING, Event.FAILED: State.OFFLINE, **_ENDS},
     # Closing the log keeps the reason visible.
     State.PAUSED: {
         Event.BEGINS: State.PAUSED,
+        Event.LEADS: State.PAUSED,
+        Event.FOLLOWS: State.PAUSED,
         Event.ELECTED: State.PAUSED,
         Event.DEPOSED: State.PAUSED,
         Event.FAILED: State.PAUSED,

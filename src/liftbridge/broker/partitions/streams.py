@@ -1,6 +1,6 @@
-"""Creates, opens and closes the partitions of this server, as the metadata demands.
+"""Starts and stops the replicas of this server, as the metadata demands.
 
-The controller calls this module for every committed operation. Tasks open and close partitions accordingly,
+The controller calls this module for every committed operation. Each open replica has a task (`lifecycle.py`),
 and routes tell publishers which partitions take messages. At the start, all partitions in the metadata are
 opened. Later, files without a partition are deleted if no data can be lost, and reported otherwise
 (`replica_files.py`).
@@ -13,10 +13,10 @@ open and close: the new object opens when the old one is closed. Between them, p
 replicas are open to replicate, and others while a backup or a mirror reads them (`_adjust_paused`).
 
 A stream with thousands of partitions is created in slices (`time_slices.py`), each from the current metadata.
-`wait_created` waits for the last one. Failed partitions are retried (`supervisor.py`).
+`wait_created` waits for the last one.
 
 Invariants:
-- Before a directory is deleted or opened again, its partition is closed and the cleaner does not use it.
+- The tasks that use or delete the directory of a replica run one after another (`_LocalStream.released`).
 - A directory has the UUID of the stream, so a new stream never gets the files of an old one with the same
   name.
 - All partitions are closed before `run` ends.
@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import resource
 import uuid
 from collections import Counter, defaultdict
@@ -44,24 +43,22 @@ from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
-from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.answering_streams import AnsweringStreams
 from liftbridge.broker.partitions.auto_pause import AutoPause
 from liftbridge.broker.partitions.cleaner import Cleaner
 from liftbridge.broker.partitions.direct_paths import DirectPaths
 from liftbridge.broker.partitions.eraser import Eraser
 from liftbridge.broker.partitions.ingest import Ingest
+from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.partition import LOST, Partition, State
 from liftbridge.broker.partitions.plain_subjects import plain_route
 from liftbridge.broker.partitions.replica_log import Services
-from liftbridge.broker.partitions.supervisor import Supervisor
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.held_messages import HeldMessages
 from liftbridge.broker.replication.repairer import Repairer
 from liftbridge.broker.replication.replicator import Replicator
-from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, GradualStarter, in_slices
-from liftbridge.log import Flusher, Keyring
-from liftbridge.log.encryption_keys import MasterKeyError
+from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
+from liftbridge.log import Flusher
 from liftbridge.log.open_files import open_files
 from liftbridge.metadata.broker_operations import BrokerOperation, RegisterBroker
 from liftbridge.metadata.comparison import Position
@@ -74,7 +71,6 @@ from liftbridge.metadata.state import ClusterState, Outcome
 from liftbridge.metadata.validation import RESERVED_NAMES
 from liftbridge.nats.connection import NatsConnection, NatsUnavailableError
 
-MILLISECOND = 1_000_000
 # The share of open files that logs may use. The rest is for connections and for reads of old segments.
 SHARE_OF_FILES = 0.5
 MOST_AWAKE_LOGS = 32768
@@ -96,8 +92,7 @@ class _LocalStream:
     """The partitions of one stream that have replicas here, by id.
 
     Attributes:
-        ending: partitions that are closed or closing, and were replaced by new objects.
-        removing: for each replica that was moved away, an event that is set when its files are handled.
+        released: for each directory, an event that is set when the last task that needs it has ended.
         complete: set when all partitions were created.
         resume_all: a publish to any partition resumes those that are paused, so publishers have to ask.
         subjects: those of partition 0 when the route was made.
@@ -105,8 +100,7 @@ class _LocalStream:
 
     name: bytes
     partitions: dict[int, Partition] = field(default_factory=dict)
-    ending: list[Partition] = field(default_factory=list)
-    removing: dict[int, trio.Event] = field(default_factory=dict)
+    released: dict[int, trio.Event] = field(default_factory=dict)
     complete: trio.Event = field(default_factory=trio.Event)
     deleted: bool = False
     resume_all: bool = False
@@ -115,6 +109,18 @@ class _LocalStream:
     def has(self, partition: Partition) -> bool:
         """Whether a partition is neither deleted nor replaced by a new object."""
         return not self.deleted and self.partitions.get(partition.model.id) is partition
+
+    def reserve(self, partition_id: int) -> tuple[trio.Event | None, trio.Event]:
+        """Queue for the directory of a replica. Returns the event to wait for, and the one to set after
+        use."""
+        previous = self.released.get(partition_id)
+        self.released[partition_id] = released = trio.Event()
+        return previous, released
+
+    async def wait_released(self) -> None:
+        """Wait for all tasks that use the directories, after the partitions were stopped."""
+        for released in list(self.released.values()):
+            await released.wait()
 
 
 @dataclass
@@ -165,7 +171,6 @@ class Streams:
         published: Callable[[], Awaitable[None]],
     ) -> None:
         self._config = config
-        self._power_lost = power_lost
         self._unproven: Partition | None = None  # the first one, when it was last looked for
         self._files = ReplicaFiles(data_dir / "streams", broker)
         self._state = state
@@ -176,8 +181,6 @@ class Streams:
         self._cleaner = cleaner
         self._eraser = eraser
         self._space = space
-        self._autopause = autopause
-        self._repairer = repairer
         self.answering = AnsweringStreams(state, config)
         self._services = Services(
             ingest,
@@ -194,8 +197,9 @@ class Streams:
         )
         self._paths = paths
         self._published = published
-        self._keyring = config.keyring
-        self._supervisor = Supervisor(self._recover)
+        self._lifecycle = ReplicaLifecycle(
+            config, self._services, cleaner, eraser, autopause, power_lost=power_lost
+        )
         self._local: dict[uuid.UUID, _LocalStream] = {}
         self._blocked: dict[PartitionKey, _Blocked] = {}
         # Partitions that have lost their leader, until a publisher has found the next one ready. The time is
@@ -203,8 +207,7 @@ class Streams:
         self._leaderless: dict[PartitionKey, float] = {}
         self._paused_readers: Counter[PartitionKey] = Counter()
         self._replicates_paused = False  # the result of the last check whether all servers can do that
-        self._nursery: trio.Nursery | None = None
-        self._starter: GradualStarter | None = None
+        self._nursery: trio.Nursery | None = None  # None while no tasks may start
         open_files.capacity = _most_open_files()
         self._logger = logging.getLogger("liftbridge.streams")
         self.routes = routes
@@ -238,29 +241,19 @@ class Streams:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the partitions until cancelled. Reports `started` when those in the metadata are open."""
-        try:
-            async with trio.open_nursery() as nursery:
-                self._nursery, self._starter = nursery, GradualStarter(nursery)
-                nursery.start_soon(self._starter.run)
-                nursery.start_soon(self._supervisor.run)
-                try:
-                    await self._open_all()
-                    task_status.started()
-                    await self._limit_open_files()
-                finally:
-                    self._nursery = self._starter = None  # no more tasks are started
-        finally:
-            with trio.CancelScope(shield=True):
-                await self.stop()
-
-    async def _open_all(self) -> None:
-        """Open the partitions in the metadata."""
-        self._paths.enable(self._state)
         await trio.to_thread.run_sync(self._files.prepare)
-        async for stream in in_slices(self._state.streams.values()):
-            self.changed(stream)
-        for stream in list(self._state.streams.values()):
-            await self.wait_ready(stream)
+        async with trio.open_nursery() as self._nursery:
+            try:
+                self._paths.enable(self._state)
+                async for stream in in_slices(self._state.streams.values()):
+                    if (current := self._state.stream_by_id(stream.stream_id)) is not None:
+                        self.changed(current)
+                for stream in list(self._state.streams.values()):
+                    await self.wait_ready(stream)
+                task_status.started()
+                await self._limit_open_files()
+            finally:
+                self._nursery = None
 
     async def _limit_open_files(self) -> None:
         """Limit the number of open files. Some sync policies never request the sync that a log needs before
@@ -272,9 +265,11 @@ class Streams:
 
     async def stop(self) -> None:
         """Close all partitions. On return, their messages are durable."""
-        async with trio.open_nursery() as nursery:
-            for local in self._local.values():
-                nursery.start_soon(self._end_all, local)
+        self._nursery = None
+        async for partition in in_slices(self):
+            partition.stop()
+        for local in list(self._local.values()):
+            await local.wait_released()
 
     async def wait_ready(self, stream: Stream) -> None:
         """Wait until each local replica of a stream has started its role, has failed, or is paused."""
@@ -329,7 +324,8 @@ class Streams:
         self._paths.enable(self._state)
         if isinstance(operation, DeleteStream):
             assert isinstance(outcome, Stream), outcome
-            self.deleted(outcome)
+            if outcome.stream_id in self._local:
+                self._deleted(outcome.stream_id, known=True)
         elif isinstance(outcome, Stream):
             self.changed(outcome)
         elif isinstance(operation, RegisterBroker) and operation.broker == self._broker:
@@ -351,16 +347,14 @@ class Streams:
         self._paths.enable(self._state)
         for stream_id, local in list(self._local.items()):
             if self._state.stream_by_id(stream_id) is None and not local.deleted:
-                self._deleted(local, stream_id, known=stream_id in self._state.deleted_ids)
+                self._deleted(stream_id, known=stream_id in self._state.deleted_ids)
         for stream in self._state.streams.values():
             self.changed(stream)
 
-    def deleted(self, stream: Stream) -> None:
-        """Handle a deleted stream. Its subscriptions end now, and its files are deleted in the background."""
-        self._deleted(self._local[stream.stream_id], stream.stream_id, known=True)
-
-    def _deleted(self, local: _LocalStream, stream_id: uuid.UUID, *, known: bool) -> None:
-        """Close a stream that is not in the metadata. `known` says whether it is known to be deleted."""
+    def _deleted(self, stream_id: uuid.UUID, *, known: bool) -> None:
+        """Close a stream that is not in the metadata. `known` says whether it is known to be deleted. Its
+        subscriptions end now, and its files are deleted in the background."""
+        local = self._local[stream_id]
         local.deleted = True
         for key in [key for key in self._leaderless if key[0] == stream_id]:
             del self._leaderless[key]
@@ -368,8 +362,7 @@ class Streams:
         self._paths.stream_deleted(local.name.decode())
         for partition in local.partitions.values():
             partition.mark_deleted()
-        if self._nursery is not None:
-            self._nursery.start_soon(self._remove, stream_id, known)
+        self._spawn(partial(self._remove_stream, stream_id, known))
 
     def changed(self, stream: Stream) -> None:
         """Apply the metadata of a new or changed stream.
@@ -380,6 +373,8 @@ class Streams:
         local = self._local.get(stream.stream_id)
         settings = partition_settings(self._config, stream)
         if local is None:
+            if self._nursery is None:
+                return  # `run` is about to apply all metadata, or the server stops
             local = self._local[stream.stream_id] = _LocalStream(stream.name.encode())
         route, subjects = self.routes.get(local.name), stream.partition_subjects(0)
         is_plain = bool(stream.settings.nats_plain) and stream.mirror is None
@@ -463,47 +458,125 @@ class Streams:
                 if partition is not None:
                     self._move_away(local, partition, stream, model)
             elif partition is None or (partition.state is State.PAUSED and not model.paused):
-                counts = Counts(self.counts) if partition is None else partition.counts
-                new = local.partitions[model.id] = self._create(stream, model, settings, counts)
-                if partition is not None:
-                    new.data.received = partition.data.received
-                    local.ending.append(partition)
-                if not model.paused and self._starter is not None:
-                    self._starter.start_soon(partial(self._open_one, local, new))
-                self._adjust_paused(local, new)
+                self._start_replica(local, stream, model, settings)
             else:
-                goes_on = partition.state is not State.PAUSED
+                was_paused = partition.state is State.PAUSED
                 before, purged = partition.stream, partition.model.purged
-                leads = self._leads(model) or partition.leads_alone(model)
-                affected = partition.apply_metadata(stream, model, leads)
+                partition.apply_metadata(stream, model, self._leads(model) or partition.leads_alone(model))
                 if stream.settings != before.settings or _has_other_subjects(stream, before):
-                    self._apply_settings(partition, settings)
+                    partition.apply_settings(settings)
+                    self._cleaner.hasten(partition)
                 if model.purged != purged:
                     self._cleaner.hasten(partition)
                 self._eraser.add(partition)
-                if affected and goes_on and partition.state is State.PAUSED:
+                if not was_paused and partition.state is State.PAUSED:
                     pausing.append(partition)
                 self._adjust_paused(local, partition)
             self._mark_route(stream, model)
-        if self._nursery is not None and pausing:
-            self._nursery.start_soon(self._pause, local, pausing)
+        if pausing:
+            self._spawn(partial(self._pause, pausing))
+
+    def _leads(self, model: PartitionModel) -> bool:
+        return model.leader == self._broker and self._registered()
+
+    # -- the tasks of replicas ---------------------------------------------------------------------------
+
+    def _start_replica(
+        self,
+        local: _LocalStream,
+        stream: Stream,
+        model: PartitionModel,
+        settings: PartitionSettings,
+        *,
+        replicates_only: bool = False,
+    ) -> None:
+        """Create a replica, which replaces a paused one, and start its task unless it needs no log."""
+        if self._nursery is None:
+            return
+        previous = local.partitions.get(model.id)
+        partition = local.partitions[model.id] = Partition(
+            stream,
+            model,
+            self._files.directory(stream.stream_id, model.id),
+            settings,
+            self._services,
+            elected=self._leads(model),
+            replicates_only=replicates_only,
+            # Internal streams are small, and reads need them while the disk is nearly full.
+            space=None if stream.name in RESERVED_NAMES else self._space,
+            changed=self.mark_route,
+            counts=Counts(self.counts) if previous is None else previous.counts,
+        )
+        if previous is not None:
+            partition.data.received = previous.data.received
+            if replicates_only:
+                partition.data.continue_after(previous.data)
+            if previous.replicates_only:  # otherwise `_pause` stops it when earlier messages have arrived
+                previous.stop()
+        if partition.closed:
+            self._adjust_paused(local, partition)
+        else:
+            self._nursery.start_soon(self._run_replica, local, partition, previous, *local.reserve(model.id))
+
+    async def _run_replica(
+        self,
+        local: _LocalStream,
+        partition: Partition,
+        previous: Partition | None,
+        available: trio.Event | None,
+        released: trio.Event,
+    ) -> None:
+        """Run a replica as soon as its directory is available. `previous` is the object that it replaces."""
+        if available is not None:
+            with trio.CancelScope(shield=True):  # the previous task is cancelled too
+                await available.wait()
+        if previous is not None:
+            partition.data.keep_committed(previous.data)
+        del previous, available  # this task may run for months
+        try:
+            await self._lifecycle.run(partition)
+        finally:
+            released.set()
+        if local.has(partition):
+            self._adjust_paused(local, partition)
+
+    def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
+        if self._nursery is not None:
+            self._nursery.start_soon(task)
+
+    # -- paused partitions -------------------------------------------------------------------------------
+
+    async def _pause(self, partitions: list[Partition]) -> None:
+        """Stop paused partitions after earlier messages have arrived. Their routes are marked already, so
+        that later publishers wait."""
+        await self.wait_received()
+        async for partition in in_slices(partitions):
+            partition.stop()
+
+    async def wait_received(self) -> None:
+        """Wait until partitions have received everything that clients of this server have published before
+        this call. Without NATS, or after a time limit, messages may be missing.
+
+        First NATS has to get the messages. Then the ingest connection is flushed. NATS keeps the order, so
+        the messages arrive before the answer to the flush.
+        """
+        with trio.move_on_after(DRAIN_SECONDS):
+            with contextlib.suppress(NatsUnavailableError):
+                await self._published()
+            with contextlib.suppress(NatsUnavailableError):
+                await self._ingest.connection.flush()
 
     def _adjust_paused(self, local: _LocalStream, partition: Partition) -> None:
         """Open the log of a paused partition while it is needed, and close it afterwards."""
         stream, model = partition.stream, partition.model
-        if self._nursery is None or self._starter is None or not model.paused:
+        if not model.paused:
             return
-        wanted = self._needs_paused_log(partition)
-        if partition.replicates_only and not partition.closing:
-            if not wanted:
-                self._nursery.start_soon(self._close_paused_log, local, partition)
-        elif wanted and partition.closing:
+        needed = self._needs_paused_log(partition)
+        if needed and partition.closing:
             settings = partition_settings(self._config, stream)
-            new = self._create(stream, model, settings, partition.counts, replicates_only=True)
-            new.data.continue_after(partition.data)
-            local.partitions[model.id] = new
-            local.ending.append(partition)
-            self._starter.start_soon(partial(self._open_one, local, new))
+            self._start_replica(local, stream, model, settings, replicates_only=True)
+        elif not needed and partition.replicates_only:
+            partition.stop()
 
     def _needs_paused_log(self, partition: Partition) -> bool:
         """Whether a paused partition needs its log to replicate, to erase, or for `reading_paused`."""
@@ -511,12 +584,6 @@ class Streams:
         is_read = (partition.stream.stream_id, model.id) in self._paused_readers
         needed = len(model.replicas) > 1 or bool(model.erasures.offsets) or is_read
         return needed and replicates_paused(self._state.brokers.values())
-
-    async def _close_paused_log(self, local: _LocalStream, partition: Partition) -> None:
-        if not self._needs_paused_log(partition):  # a reader may have arrived since this task was started
-            await self._end(partition)
-            if local.has(partition):
-                self._adjust_paused(local, partition)
 
     @contextlib.asynccontextmanager
     async def reading_paused(self, partition: Partition) -> AsyncIterator[None]:
@@ -552,8 +619,8 @@ class Streams:
         """Start or stop to replicate paused partitions if all servers can do that now, or one cannot."""
         before = self._replicates_paused
         self._replicates_paused = replicates_paused(self._state.brokers.values())
-        if self._replicates_paused != before and self._nursery is not None:
-            self._nursery.start_soon(self._adjust_all_paused)
+        if self._replicates_paused != before:
+            self._spawn(self._adjust_all_paused)
 
     async def _adjust_all_paused(self) -> None:
         async for partition in in_slices(self):
@@ -561,57 +628,7 @@ class Streams:
             if local is not None and local.has(partition):
                 self._adjust_paused(local, partition)
 
-    def _apply_settings(self, partition: Partition, settings: PartitionSettings) -> None:
-        partition.apply_settings(settings)
-        self._cleaner.hasten(partition)
-        self._autopause.changed(partition)
-
-    def _leads(self, model: PartitionModel) -> bool:
-        return model.leader == self._broker and self._registered()
-
-    def _move_away(
-        self, local: _LocalStream, partition: Partition, stream: Stream, model: PartitionModel
-    ) -> None:
-        """Close a replica that was moved to another broker."""
-        del local.partitions[partition.model.id]
-        partition.mark_moved(stream, model)
-        self._logger.info(HAS_MOVED, stream.name, model.id)
-        if self._nursery is not None:
-            before = local.removing.get(partition.model.id)
-            local.removing[partition.model.id] = gone = trio.Event()
-            self._nursery.start_soon(self._remove_replica, local, partition, before, gone)
-
-    def _create(
-        self,
-        stream: Stream,
-        model: PartitionModel,
-        settings: PartitionSettings,
-        counts: Counts,
-        *,
-        replicates_only: bool = False,
-    ) -> Partition:
-        # Internal streams are small, and reads need them while the disk is nearly full.
-        space = None if stream.name in RESERVED_NAMES else self._space
-        return Partition(
-            stream,
-            model,
-            self._files.directory(stream.stream_id, model.id),
-            settings,
-            self._services,
-            leads=self._leads(model),
-            replicates_only=replicates_only,
-            keyring=self._keyring,
-            power_lost=self._power_lost,
-            space=space,
-            changed=self._problem_changed,
-            counts=counts,
-        )
-
-    def _problem_changed(self, partition: Partition) -> None:
-        """Handle a changed problem of a partition: inform publishers, and schedule retries."""
-        if partition.broken is not None:
-            self._supervisor.failed(partition, partition.broken)
-        self.mark_route(partition)
+    # -- routes ------------------------------------------------------------------------------------------
 
     def mark_route(self, partition: Partition) -> None:
         """Tell publishers whether a partition takes messages."""
@@ -632,7 +649,8 @@ class Streams:
                 held.over.set()  # from here on, publishers wait for a leader
         waiting = model.paused or local.resume_all or key in self._blocked or key in self._leaderless
         if partition is not None and self._leads(model):
-            # If NATS refuses the subscription, publishers get an error instead of waiting (`Pausing.ready`).
+            # If NATS refuses the subscription, publishers get an error instead of waiting
+            # (`PauseManager.ready`).
             waiting = waiting or partition.state is State.PAUSED or partition.subscription_refused
             waiting = waiting or not partition.ready.is_set()
         route.mark(model.id, readonly=model.readonly, waiting=waiting)
@@ -674,109 +692,14 @@ class Streams:
         if stream is not None and key[1] < len(stream.partitions) and key[0] in self._local:
             self._mark_route(stream, stream.partitions[key[1]])
 
-    def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
-        if self._starter is not None:
-            self._starter.start_soon(task)
+    # -- files -------------------------------------------------------------------------------------------
 
-    # -- opening and closing partitions ------------------------------------------------------------------
-
-    async def _open_one(self, local: _LocalStream, partition: Partition) -> None:
-        """Open a partition after its predecessor in the same directory is closed."""
-        for before in [each for each in local.ending if each.model.id == partition.model.id]:
-            if not before.replicates_only:
-                await before.wait_closed()  # `_pause` closes it when earlier messages have arrived
-            await self._end(before)
-            partition.data.keep_committed(before.data)
-            if before in local.ending:
-                local.ending.remove(before)
-        while (removed := local.removing.get(partition.model.id)) is not None:
-            await removed.wait()
-        await partition.open()
-        self.mark_route(partition)
-        self._eraser.add(partition)
-        if not partition.closing and not partition.replicates_only:
-            self._cleaner.add(partition)
-            self._autopause.add(partition)
-
-    async def _recover(self, partition: Partition) -> None:
-        """Retry a failed partition."""
-        problem = partition.broken
-        if problem is not None and problem.cause is Cause.KEY_MISSING:
-            await self._read_keys()
-        try:
-            await partition.recover(self._keyring, partial(self._wait_idle, partition))
-        except Exception as error:  # a defect must affect one partition only
-            self._logger.exception("%s could not recover", partition)
-            partition.data.fail(f"it could not recover: {type(error).__name__}: {error}")
-        self.mark_route(partition)
-
-    async def _wait_idle(self, partition: Partition) -> None:
-        """Wait until no thread works on the log of a partition."""
-        await self._cleaner.wait_idle(partition)
-        await self._repairer.wait_idle(partition)
-        await self._eraser.wait_idle(partition)
-
-    async def _read_keys(self) -> None:
-        """Read the file with older master keys again."""
-        file = self._config.streams.encryption_old_keys_file
-        if file is not None and self._keyring is not None:
-            try:
-                self._keyring = await trio.to_thread.run_sync(Keyring.load, os.environ, file)
-            except MasterKeyError as error:
-                self._logger.error("the master keys stay as they are: %s", error)  # noqa: TRY400
-
-    async def wait_received(self) -> None:
-        """Wait until partitions have received everything that clients of this server have published before
-        this call. Without NATS, or after a time limit, messages may be missing.
-
-        First NATS has to get the messages. Then the ingest connection is flushed. NATS keeps the order, so
-        the messages arrive before the answer to the flush.
-        """
-        with trio.move_on_after(DRAIN_SECONDS):
-            with contextlib.suppress(NatsUnavailableError):
-                await self._published()
-            with contextlib.suppress(NatsUnavailableError):
-                await self._ingest.connection.flush()
-
-    async def _pause(self, local: _LocalStream, partitions: list[Partition]) -> None:
-        """Close paused partitions after earlier messages have arrived. Their routes are marked already, so
-        that later publishers wait."""
-        await self.wait_received()
-        await self._release(local, partitions)
-
-    async def _release(self, local: _LocalStream, partitions: Sequence[Partition]) -> None:
-        """Close paused partitions. Open those again whose replicas lack messages now."""
-        async with trio.open_nursery() as nursery:
-            for partition in partitions:
-                nursery.start_soon(self._end, partition)
-        for partition in partitions:
-            if local.has(partition):
-                self._adjust_paused(local, partition)
-
-    async def _end(self, partition: Partition) -> None:
-        """Close a partition. On return, nobody uses its directory. A second call waits for the first."""
-        with trio.CancelScope(shield=True):
-            self._cleaner.discard(partition)
-            self._autopause.discard(partition)
-            self._supervisor.discard(partition)
-            self._repairer.discard(partition)
-            await partition.close()
-            await self._wait_idle(partition)
-
-    async def _end_all(self, local: _LocalStream) -> None:
-        async with trio.open_nursery() as nursery:
-            await local.complete.wait()
-            async for partition in in_slices([*local.partitions.values(), *local.ending]):
-                nursery.start_soon(self._end, partition)
-            for removed in list(local.removing.values()):
-                await removed.wait()
-
-    async def _remove(self, stream_id: uuid.UUID, deleted: bool) -> None:
-        """Close a stream that is not in the metadata. Delete its files only if it is known to be deleted,
+    async def _remove_stream(self, stream_id: uuid.UUID, deleted: bool) -> None:
+        """Remove a stream that is not in the metadata. Delete its files only if it is known to be deleted,
         because a snapshot may lack it for another reason."""
         local, directory = self._local[stream_id], self._files.directory(stream_id)
         with trio.CancelScope(shield=True):
-            await self._end_all(local)
+            await local.wait_released()
             if deleted:
                 await trio.to_thread.run_sync(self._files.delete, directory)
             else:
@@ -784,57 +707,50 @@ class Streams:
                 await trio.to_thread.run_sync(self._files.keep, directory, what)
         del self._local[stream_id]
 
+    def _move_away(
+        self, local: _LocalStream, partition: Partition, stream: Stream, model: PartitionModel
+    ) -> None:
+        """Stop a replica that was moved to another broker, and remove its files in the background."""
+        del local.partitions[model.id]
+        partition.mark_moved(stream, model)
+        self._logger.info(HAS_MOVED, stream.name, model.id)
+        if self._nursery is not None:
+            key = stream.stream_id, model.id
+            self._nursery.start_soon(self._remove_replica, local, key, *local.reserve(model.id))
+
     async def _remove_replica(
-        self, local: _LocalStream, partition: Partition, before: trio.Event | None, gone: trio.Event
+        self, local: _LocalStream, key: PartitionKey, available: trio.Event | None, released: trio.Event
     ) -> None:
-        partition_id = partition.model.id
+        """Delete the files of a replica that was moved away if other servers have all its data."""
+        stream_id, partition_id = key
         with trio.CancelScope(shield=True):
-            if before is not None:
-                await before.wait()
-            await self._end(partition)
-            await self._remove_files(local, partition.stream.stream_id, partition_id, gone)
-
-    async def _remove_files(
-        self, local: _LocalStream, stream_id: uuid.UUID, partition_id: int, gone: trio.Event
-    ) -> None:
-        """Delete the files of a replica that was moved away if other servers have all its data. If the
-        replica returns, it waits for `gone`."""
-        if partition_id not in local.partitions:  # otherwise the replica has returned
-            directory = self._files.directory(stream_id, partition_id)
-            stream = self._state.stream_by_id(stream_id)
-            if stream_id in self._state.deleted_ids or (
-                stream is not None
-                and held_elsewhere(stream.partitions[partition_id], self._state.brokers, self._broker)
-            ):
-                await trio.to_thread.run_sync(self._files.delete, directory)
-            else:
-                what = f"{local.name.decode()}/{partition_id}, which no other running server has whole"
-                await trio.to_thread.run_sync(self._files.keep, directory, what)
-        gone.set()
-        if local.removing.get(partition_id) is gone:
-            del local.removing[partition_id]
-
-    # -- files -------------------------------------------------------------------------------------------
+            if available is not None:
+                await available.wait()
+            if partition_id not in local.partitions:  # otherwise the replica has returned
+                directory = self._files.directory(stream_id, partition_id)
+                stream = self._state.stream_by_id(stream_id)
+                if stream_id in self._state.deleted_ids or (
+                    stream is not None
+                    and held_elsewhere(stream.partitions[partition_id], self._state.brokers, self._broker)
+                ):
+                    await trio.to_thread.run_sync(self._files.delete, directory)
+                else:
+                    what = f"{local.name.decode()}/{partition_id}, which no other running server has whole"
+                    await trio.to_thread.run_sync(self._files.keep, directory, what)
+        released.set()
 
     async def clean_up(self) -> None:
         """Finish deletions that a stop has interrupted, delete files of replicas that were moved away
         meanwhile, and report unknown files. The metadata has to be current."""
         streams = {str(stream.stream_id): stream for stream in self._state.streams.values()}
         deleted = set(map(str, self._state.deleted_ids))
-        for stream_id, partition_id in await trio.to_thread.run_sync(self._files.clean_up, streams, deleted):
-            await self._remove_left(stream_id, partition_id)
-
-    async def _remove_left(self, stream_id: uuid.UUID, partition_id: int) -> None:
-        """Delete the files of a replica that was moved away while this server was down."""
-        local, stream = self._local.get(stream_id), self._state.stream_by_id(stream_id)
-        if local is None or stream is None:
-            return
-        if self._broker in stream.partitions[partition_id].replicas or partition_id in local.removing:
-            return
-        gone = local.removing[partition_id] = trio.Event()
-        self._logger.info(HAS_MOVED, stream.name, partition_id)
-        with trio.CancelScope(shield=True):
-            await self._remove_files(local, stream_id, partition_id, gone)
+        for key in await trio.to_thread.run_sync(self._files.clean_up, streams, deleted):
+            local, stream = self._local.get(key[0]), self._state.stream_by_id(key[0])
+            if local is None or stream is None or key[1] in local.released:
+                continue  # it has been deleted or moved during this run of the server
+            if self._broker not in stream.partitions[key[1]].replicas:
+                self._logger.info(HAS_MOVED, stream.name, key[1])
+                await self._remove_replica(local, key, *local.reserve(key[1]))
 
 
 def _most_open_files() -> int:

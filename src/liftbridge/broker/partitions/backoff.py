@@ -1,0 +1,83 @@
+"""Decides when failed replicas are retried.
+
+A full disk, an I/O error or too many open files may end at any time, and nobody should have to tell the
+server. The first retry comes soon, and the delays double. If a replica has worked for a while, its next
+failure starts with a short delay again.
+
+One cause often affects thousands of replicas, and each retry costs a thread and some reads. So only a few
+run at a time, and the delays grow with the number of failed replicas. When one replica recovers, the others
+with the same cause are retried at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+
+import trio
+
+from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.partitions.partition import Partition
+
+FIRST_DELAY = 0.25
+MAX_DELAY = 5.0
+# The same for causes that an operator has to remove.
+MAX_OPERATOR_DELAY = 30.0
+NEEDS_OPERATOR = (Cause.KEY_MISSING, Cause.LOG_DAMAGED)
+# The maximum grows by this much for each failed replica, which limits the retries per second.
+DELAY_PER_REPLICA = 0.01
+# After this long without a retry, the delays of a replica start over.
+RESET_AFTER = 60.0
+RETRIES_AT_ONCE = 8
+
+
+class Backoff:
+    """The retries of all replicas of a server. The task of a failed replica alternates `delay` and
+    `retry`."""
+
+    def __init__(self) -> None:
+        self._last_retry: dict[Partition, tuple[float, float]] = {}  # its delay and its time
+        self._waiting: dict[trio.CancelScope, Cause] = {}
+        self._limit = trio.Semaphore(RETRIES_AT_ONCE)
+        self._hurried_at: dict[Cause, float] = {}
+
+    @contextmanager
+    def delay(self, partition: Partition, cause: Cause) -> Iterator[None]:
+        """Cancel the block when the next retry of a replica is due."""
+        failed = len(self._waiting) + self._limit.statistics().tasks_waiting
+        longest = (MAX_OPERATOR_DELAY if cause in NEEDS_OPERATOR else MAX_DELAY) + DELAY_PER_REPLICA * failed
+        # The delay also grows after a success, so that repeated failures do not cause more and more retries.
+        delay, retried_at = self._last_retry.get(partition, (0.0, -inf))
+        delay = min(2 * delay, longest) if trio.current_time() < retried_at + RESET_AFTER else FIRST_DELAY
+        with trio.move_on_after(delay) as scope:
+            self._waiting[scope] = cause
+            try:
+                yield
+            finally:
+                del self._waiting[scope]
+                self._last_retry[partition] = delay, trio.current_time()
+
+    async def retry(self, partition: Partition, attempt: Callable[[], Awaitable[None]]) -> None:
+        """Call `attempt` when it is the turn of a replica, unless it has recovered or is closing by then."""
+        async with self._limit:
+            problem = partition.broken
+            if problem is None:
+                return
+            await attempt()
+        self._last_retry[partition] = self._last_retry[partition][0], trio.current_time()
+        if partition.broken is None and not partition.closing:
+            self._hurry(problem.cause)
+
+    def discard(self, partition: Partition) -> None:
+        """Forget a replica that is closed."""
+        self._last_retry.pop(partition, None)
+
+    def _hurry(self, cause: Cause) -> None:
+        """End the delays of other replicas with the same cause, which has probably ended for them too."""
+        now = trio.current_time()
+        if now >= self._hurried_at.get(cause, -inf) + 1:
+            self._hurried_at[cause] = now
+            for scope, its_cause in self._waiting.items():
+                if its_cause is cause:
+                    scope.cancel()

@@ -1,0 +1,311 @@
+"""The task of a replica: it opens the log, leads or follows, retries after a failure, and closes the log.
+
+`Partition` (`partition.py`) ends a role at the moment at which the metadata changes or the log fails, so
+fencing never waits for this task. Ending a role cancels its nursery. The task then waits for everything that
+ran in that nursery, and begins the role that fits by then. Messages do not wake it.
+
+Invariants:
+- Only this task opens and closes the log, and only it begins to lead or to follow.
+- A role begins after all tasks of the previous one have ended.
+- A failed log is closed and unused before its directory is opened again.
+- However the task ends, the log is closed by then, and no thread uses the directory.
+- Messages that were held for a leader are stored by it, or passed on to the next one.
+
+Tests: tests/broker/test_partition_health.py, tests/clustering/test_deposed_leader.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from functools import partial
+
+import trio
+
+from liftbridge.broker.config import Config
+from liftbridge.broker.partition_health import Cause, Problem, log_problem
+from liftbridge.broker.partitions.auto_pause import AutoPause, seconds_until_idle
+from liftbridge.broker.partitions.backoff import Backoff
+from liftbridge.broker.partitions.cleaner import Cleaner
+from liftbridge.broker.partitions.eraser import Eraser
+from liftbridge.broker.partitions.following import FollowerRole
+from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.offline import OfflineRole
+from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.replica_log import Services
+from liftbridge.broker.partitions.role import Role, role_changes
+from liftbridge.broker.partitions.state import Event, State
+from liftbridge.broker.replication.replica import key_of
+from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, Pacer
+from liftbridge.log import Keyring, delete_log
+from liftbridge.log.encryption_keys import MasterKeyError
+
+# How long a leader that closes waits for messages that NATS has already sent to it.
+LAST_MESSAGES_SECONDS = 1.0
+
+logger = logging.getLogger("liftbridge.partition")
+
+
+class ReplicaLifecycle:
+    """Runs the replicas of a server. `run` is the task of one. `power_lost` is as in `Log.open`."""
+
+    def __init__(
+        self,
+        config: Config,
+        services: Services,
+        cleaner: Cleaner,
+        eraser: Eraser,
+        autopause: AutoPause,
+        *,
+        power_lost: bool,
+    ) -> None:
+        self._keyring = config.keyring
+        self._old_keys_file = config.streams.encryption_old_keys_file
+        self._held_messages = services.held_messages
+        self._replicator = services.replicator
+        self._repairer = services.repairer
+        self._cleaner = cleaner
+        self._eraser = eraser
+        self._autopause = autopause
+        self._power_lost = power_lost
+        self._backoff = Backoff()
+        self._pacer = Pacer()
+        self._opening = trio.Semaphore(PARTITIONS_PER_SLICE)
+
+    async def run(self, partition: Partition) -> None:
+        """Run a replica until `Partition.stop` or cancellation. Nobody else may use its directory."""
+        try:
+            async with self._opening:
+                if not partition.closing:
+                    await self._open(partition)
+            while not partition.closing:
+                await self._pacer.wait()
+                if partition.offline is not None:
+                    await self._back_off(partition, partition.offline)
+                try:
+                    if partition.offline is not None:
+                        await self._backoff.retry(partition, partial(self._reopen, partition))
+                    else:
+                        await self._run_role(partition)
+                except Exception as error:  # a defect must affect one partition only
+                    logger.exception("%s has failed", partition)
+                    partition.data.fail(f"its task has failed: {error!r}")
+        finally:
+            partition.stop()
+            with trio.CancelScope(shield=True):
+                await self._pacer.wait()
+                await self._close(partition)
+
+    async def _open(self, partition: Partition) -> bool:
+        """Open the log. Returns False if the partition is offline instead."""
+        try:
+            await partition.data.open_log(
+                self._keyring, power_lost=self._power_lost and not partition.checked
+            )
+        except Exception as error:  # no error of one log may affect the other partitions
+            offline = partition.offline
+            same_disk = offline is not None and offline.problem.cause is Cause.WRITE_FAILED
+            cause = Cause.WRITE_FAILED if same_disk else Cause.LOG_UNREADABLE
+            partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
+            return False
+        partition.checked = True
+        self._repairer.opened(partition, partition.data.log.damage)
+        return True
+
+    # -- leading and following ---------------------------------------------------------------------------
+
+    async def _run_role(self, partition: Partition) -> None:
+        """Lead or follow, as the metadata says, until that role is cancelled and its tasks have ended."""
+        if partition.elected:
+            await self._held_messages.finish(key_of(partition))
+        role = partition.begin_role()
+        if role is None:
+            return
+        async with trio.open_nursery() as role.nursery:
+            try:
+                if isinstance(role, Leading):
+                    await self._take_over(partition, role)
+                    await self._lead(partition, role)
+                else:
+                    await self._follow(partition, role)
+            finally:
+                role.cancel()
+
+    async def _take_over(self, partition: Partition, role: Leading) -> None:
+        """Subscribe at NATS, and store the messages that earlier leaders have held (`held_messages.py`)."""
+        role.commit_stored()
+        key, held = key_of(partition), b""
+        try:
+            if partition.records:
+                held = self._held_messages.take_own(key)
+                predecessor, partition.predecessor = partition.predecessor, ""
+                group = await self._held_messages.join(predecessor, key) if predecessor else ""
+                await role.receive(group or partition.queue_group)
+                if group and not role.ended:
+                    with trio.CancelScope(shield=True):  # the predecessor sends them only once
+                        held += await self._held_messages.take(predecessor, key)
+        finally:
+            if role.ended:
+                self._held_messages.add(key, held)
+            else:
+                role.store_held(held)
+
+    async def _lead(self, partition: Partition, role: Leading) -> None:
+        """Sleep while the role stores messages. Only a failed write and idleness need this task."""
+        if role.ended:
+            return
+        data = partition.data
+        data.active_at = time.monotonic()
+        partition.transition(Event.LEADS)
+        if partition.state is State.LEADING and partition.records:
+            subjects = ", ".join(partition.stream.partition_subjects(partition.model.id))
+            role_changes.info(
+                "%s leads at offset %d on subject %s", partition, data.log.next_offset, subjects
+            )
+        self._set_ready(partition)
+        while role.nursery is not None:
+            if (problem := partition.broken) is not None:
+                with self._backoff.delay(partition, problem.cause):
+                    await trio.sleep_forever()
+                await self._backoff.retry(partition, role.try_to_write)
+            elif (seconds := seconds_until_idle(partition)) > 0:
+                await partition.sleep(seconds)
+            else:
+                await self._autopause.request(partition)
+
+    async def _follow(self, partition: Partition, role: FollowerRole) -> None:
+        """Sleep while the role copies the log of whichever other broker leads."""
+        try:
+            role.follow()
+            self._set_ready(partition)
+            while role.nursery is not None:
+                await partition.sleep()
+        finally:
+            role.end()
+            if role.fetcher is not None and not role.fetcher.is_idle:
+                with trio.CancelScope(shield=True):
+                    await role.fetcher.idle()
+
+    def _set_ready(self, partition: Partition) -> None:
+        """Let publishers, subscribers and maintenance use a replica whose role has begun."""
+        partition.set_ready()
+        self._eraser.add(partition)
+        if not partition.replicates_only:
+            self._cleaner.add(partition)
+
+    # -- failures ----------------------------------------------------------------------------------------
+
+    async def _back_off(self, partition: Partition, offline: OfflineRole) -> None:
+        """Refuse messages until the next retry is due, or until the metadata allows to replace the log."""
+        was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
+        with self._backoff.delay(partition, offline.problem.cause):
+            while not partition.closing:
+                if self._is_replaceable(partition, offline) and not was_replaceable:
+                    return
+                if epoch != self._replicator.broker_epoch:
+                    # The controller refuses what this server has proposed before its registration.
+                    epoch = self._replicator.broker_epoch
+                    partition.withdraw(lost=offline.is_lost)
+                # In a load-balance group, another member can store the messages.
+                must_refuse = partition.elected and partition.records and not partition.stream.group
+                if must_refuse and not offline.refuses:
+                    with trio.CancelScope(shield=True):
+                        await offline.refuse(partition.queue_group)
+                else:
+                    partition.set_ready()
+                    await partition.sleep()
+
+    async def _reopen(self, partition: Partition) -> None:
+        """Open the log again, because only this shows what is on the disk after a failed fdatasync. The
+        partition stays offline if that fails."""
+        data, offline = partition.data, partition.offline
+        assert offline is not None, f"{partition} is opened again without a failure"
+        failure = offline.problem
+        if failure.cause is Cause.KEY_MISSING:
+            await self._read_keys()
+        self._repairer.discard(partition)
+        await data.discard_log(partial(self._wait_idle, partition))
+        if data.outdated and not partition.elected and not await self._delete_log(partition, offline):
+            partition.withdraw(lost=True)
+            return
+        data.outdated = False
+        opened = await self._open(partition)
+        if not opened and not (await self._delete_log(partition, offline) and await self._open(partition)):
+            partition.withdraw(lost=offline.is_lost)
+            return
+        end, committed = data.log.next_offset, data.high_watermark
+        if committed >= end:
+            partition.withdraw(lost=True)
+            if partition.elected and partition.successors:
+                reason = (
+                    f"its log ends at offset {end} since its disk has failed, and messages up to "
+                    f"offset {committed} were committed; another replica has to lead"
+                )
+                partition.take_offline(Problem(Cause.LOG_DAMAGED, reason, reads=False))
+                return
+            logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
+            data.high_watermark = end - 1
+        data.messages_changed()
+        partition.reopened()
+        logger.warning("%s works again, at offset %d; the problem was: %s", partition, end, failure.reason)
+
+    def _is_replaceable(self, partition: Partition, offline: OfflineRole) -> bool:
+        """Whether the log is damaged or outdated, and another server has everything."""
+        return offline.is_lost and self._replicator.is_replaceable(partition.model)
+
+    async def _delete_log(self, partition: Partition, offline: OfflineRole) -> bool:
+        """Delete a replaceable log, so that the replica copies the leader's. Returns False if it is kept."""
+        if not self._is_replaceable(partition, offline):
+            return False
+        logger.warning("%s: its log is deleted, and copied anew from %s", partition, partition.model.leader)
+        try:
+            await trio.to_thread.run_sync(delete_log, partition.data.directory)
+        except OSError as error:
+            logger.error("%s: its log cannot be deleted: %s", partition, error)  # noqa: TRY400
+            return False
+        return True
+
+    async def _read_keys(self) -> None:
+        """Read the file with older master keys again."""
+        if self._old_keys_file is not None and self._keyring is not None:
+            try:
+                self._keyring = await trio.to_thread.run_sync(Keyring.load, os.environ, self._old_keys_file)
+            except MasterKeyError as error:
+                logger.error("the master keys stay as they are: %s", error)  # noqa: TRY400
+
+    # -- closing -----------------------------------------------------------------------------------------
+
+    async def _close(self, partition: Partition) -> None:
+        """Stop receiving, sync and close the log, and send the last acks. A leader can be deposed during each
+        of these steps."""
+        self._cleaner.discard(partition)
+        self._repairer.discard(partition)
+        self._backoff.discard(partition)
+        if partition.leading is not None and partition.leads:
+            with trio.move_on_after(LAST_MESSAGES_SECONDS):
+                await partition.leading.finish()
+        if partition.leading is not None:
+            partition.leading.close()
+        else:
+            partition.data.role.end()
+        try:
+            await partition.data.close_log()
+        except Exception as error:
+            if partition.leading is not None:
+                reason = f"the log could not be closed: {error}"
+                partition.take_offline(log_problem(reason, error, Cause.WRITE_FAILED))
+        if partition.leading is not None:
+            partition.leading.closed(paused=partition.state is State.PAUSED)
+        partition.transition(Event.CLOSED, Role())
+        if partition.state is State.PAUSED:
+            partition.data.release()
+        partition.closed = True
+        partition.set_ready()
+        await self._wait_idle(partition)
+
+    async def _wait_idle(self, partition: Partition) -> None:
+        """Wait until no thread works on the log of a partition."""
+        await self._cleaner.wait_idle(partition)
+        await self._repairer.wait_idle(partition)
+        await self._eraser.wait_idle(partition)
