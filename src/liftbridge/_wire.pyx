@@ -13,7 +13,7 @@ The parts are in files of their own, which are included below:
 * `put_answer` encodes acks for publishers that were written for JetStream.
 * `PublishCall` and `AckRouter` convert publish requests to NATS messages, and acks to publish responses.
 * `reason_code` gives negative acks their machine-readable reason.
-* `measure_requests` tells what such requests take of quotas.
+* `Meter` charges such requests to quotas.
 * `DirectPath` lets a leader store such requests without NATS, and `CopyQueue` has their copies for NATS.
 * `Rounds` calls the readers of sockets. `Turn` and `Outgoing` send what they have caused.
 * `RequestReader` reads the HTTP/2 frames of clients, `CallStream` answers, and `data_frames` encodes DATA frames.
@@ -115,5 +115,8 @@ include "native/wire_jobs.pxi"
 include "native/wire_http2.pxi"
 include "native/wire_stream.pxi"
 include "native/wire_unacked.pxi"
-include "native/wire_publish.pxi"
 include "native/wire_quota.pxi"
+include "native/wire_routes.pxi"
+include "native/wire_request.pxi"
+include "native/wire_publish.pxi"
+include "native/wire_acks.pxi"

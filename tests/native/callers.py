@@ -5,10 +5,23 @@ from __future__ import annotations
 from liftbridge._wire import Outgoing, Turn
 
 
+class Upstream(Outgoing):
+    """Keeps what is sent to NATS."""
+
+    written = b""
+
+    def queue(self, data):
+        self.written += data
+
+    def take(self):
+        written, self.written = self.written, b""
+        return written
+
+
 def upstream(max_message=1 << 20, is_open=True):
     """The way to NATS: it takes messages of so many bytes, or is closed."""
-    way = Outgoing(Turn())
-    way.max_message = max_message
+    way = Upstream(Turn())
+    way.max_message, way.limit = max_message, 1 << 30
     if is_open:
         way.begin(-1)
     return way

@@ -90,7 +90,6 @@ class Leader:
         """Return what NATS gets."""
         requests = [api_pb2.PublishRequest(stream="s", value=value) for value in values]
         self.call.feed(b"".join(message_frame(each.SerializeToString()) for each in requests))
-        self.wire.write(self.call.take_publishes())
         return self.wire.take()
 
     def is_direct(self, value=b""):

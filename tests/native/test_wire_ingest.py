@@ -390,7 +390,7 @@ def open_call(router, told=None, **options):
 def test_ack_for_a_local_call_does_not_pass_nats(tmp_path, router, policy):
     receiver = Receiver(tmp_path, router=router)
     told = []
-    call = open_call(router, told, first_only=True)
+    call = open_call(router, told, unary=True)
     inbox = call.inbox.decode()
     receiver.receive(msg(envelope(value=b"v", ackInbox=inbox, correlationId="c", ackPolicy=policy)))
     queue = receiver.sink.leader_acks if policy == "LEADER" else receiver.sink.commit_acks
@@ -400,7 +400,7 @@ def test_ack_for_a_local_call_does_not_pass_nats(tmp_path, router, policy):
     assert queue.release(1, NOW + 5) == b""
     router.on_messages()
     assert told == [call.owner]
-    ack = api_pb2.Ack.FromString(call.take_first_ack())
+    ack = api_pb2.PublishResponse.FromString(call.take_answers()[5:]).ack
     assert ack == api_pb2.Ack(
         stream="orders", partitionSubject="foo", msgSubject="foo", ackInbox=inbox, correlationId="c",
         ackPolicy=policy, receptionTimestamp=NOW, commitTimestamp=NOW + 5,

@@ -9,11 +9,13 @@ from hypothesis import strategies as st
 
 from liftbridge._wire import (
     AckRouter,
+    Buckets,
+    Meter,
     NatsParser,
+    Obstacle,
     RouteTable,
     StreamRoute,
     data_frames,
-    explain_refusal,
 )
 from liftbridge.proto import api_pb2
 
@@ -63,9 +65,9 @@ class Owner:
         self.table.put(StreamRoute(b"orders", b"shop.orders", 3, False))
         self.table.put(StreamRoute(b"strict", b"shop.strict", 1, True))
 
-    def open(self, max_payload=1 << 20, first_only=False, connected=True):
+    def open(self, max_payload=1 << 20, unary=False, connected=True):
         self.told = []
-        return self.router.open(Caller(self.told), self.table, upstream(max_payload, connected), first_only)
+        return self.router.open(Caller(self.told), self.table, upstream(max_payload, connected), unary)
 
     def deliver(self, inbox, payload):
         self.parser.feed(b"MSG %s 1 %d\r\n%s\r\n" % (inbox, len(payload), payload))
@@ -89,7 +91,7 @@ def test_requests_become_envelopes(owner):
         correlationId="c", ackPolicy="ALL", expectedOffset=-1,
     )  # fmt: skip
     call.feed(frame(request) + frame(api_pb2.PublishRequest(stream="orders", ackPolicy="NONE")))
-    first, second = publishes(call.take_publishes())
+    first, second = publishes(call.upstream.take())
     inbox = call.inbox.decode()
     assert first == (
         "shop.orders.2",
@@ -107,33 +109,36 @@ def test_requests_become_envelopes(owner):
 
 
 @pytest.mark.parametrize(
-    "fields, code, text",
+    "fields, code, text, reason",
     [
-        ({"stream": "nothing"}, "NOT_FOUND", "no such stream"),
-        ({"stream": ""}, "NOT_FOUND", "no such stream"),
-        ({"stream": "orders", "partition": 3}, "NOT_FOUND", "no such partition"),
-        ({"stream": "orders", "partition": -1}, "NOT_FOUND", "no such partition"),
+        ({"stream": "nothing"}, "NOT_FOUND", "no such stream", "STREAM_NOT_FOUND"),
+        ({"stream": ""}, "NOT_FOUND", "no such stream", "STREAM_NOT_FOUND"),
+        ({"stream": "orders", "partition": 3}, "NOT_FOUND", "no such partition", "PARTITION_NOT_FOUND"),
+        ({"stream": "orders", "partition": -1}, "NOT_FOUND", "no such partition", "PARTITION_NOT_FOUND"),
         (
             {"stream": "strict", "ackPolicy": "NONE"},
             "BAD_REQUEST",
             "stream with concurrency control must have AckPolicy set",
+            "BAD_REQUEST",
         ),
         (
             {"stream": "orders", "value": b"x" * 2000},
             "INTERNAL",
-            "the message is larger than NATS max_payload",
+            "the message is larger than NATS max_payload: it takes 2053 bytes with its envelope, "
+            "and NATS accepts 1500",
+            "MESSAGE_TOO_LARGE",
         ),
     ],
 )
-def test_refused_requests_are_answered(owner, fields, code, text):
+def test_refused_requests_are_answered(owner, fields, code, text, reason):
     call = owner.open(max_payload=1500)
     call.limit_checked = True
     call.feed(frame(api_pb2.PublishRequest(correlationId="c", **fields)))
-    assert call.take_publishes() == b""
+    assert call.upstream.take() == b""
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert answer.HasField("ack")
     assert answer.ack == api_pb2.Ack()
-    assert answer.asyncError == api_pb2.PublishAsyncError(code=code, message=text)
+    assert answer.asyncError == api_pb2.PublishAsyncError(code=code, message=text, reasonCode=reason)
     assert answer.correlationId == "c"
     assert call.outstanding == 0
 
@@ -145,10 +150,10 @@ def test_limit_of_nats_is_checked_before_a_message_is_refused(owner):
         for size in (1, 2000)
     )
     assert call.feed(small + large + small) == len(small)
-    assert (call.too_large, call.waits_for, call.outstanding) == (True, None, 1)
+    assert (call.obstacle, call.outstanding) == (Obstacle.PAYLOAD_LIMIT, 1)
     call.upstream.max_message = 5000  # it was raised
     assert call.feed(large + small) == len(large + small)
-    assert (call.too_large, call.outstanding, call.take_answers()) == (False, 3, b"")
+    assert (call.obstacle, call.outstanding, call.take_answers()) == (Obstacle.NO_OBSTACLE, 3, b"")
 
 
 def test_requests_without_nats_get_errors(owner):
@@ -156,6 +161,7 @@ def test_requests_without_nats_get_errors(owner):
     call.feed(frame(api_pb2.PublishRequest(stream="orders", correlationId="c")))
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError.code == api_pb2.PublishAsyncError.INTERNAL
+    assert answer.asyncError.reasonCode == "NATS_UNAVAILABLE"
 
 
 @pytest.mark.parametrize(
@@ -178,11 +184,11 @@ def test_requests_before_a_malformed_one_are_published(owner):
     call = owner.open()
     good, bad = frame(api_pb2.PublishRequest(stream="orders")), b"\0\0\0\0\x02\x0a\x05"
     assert call.feed(good + good + bad + good) == 2 * len(good)
-    assert call.waits_for is None
-    assert len(publishes(call.take_publishes())) == 2
+    assert call.obstacle is Obstacle.NO_OBSTACLE
+    assert len(publishes(call.upstream.take())) == 2
     with pytest.raises(ValueError, match="PublishRequest"):
         call.feed(bad + good)
-    assert call.take_publishes() == b""
+    assert call.upstream.take() == b""
 
 
 def test_request_to_a_readonly_partition_is_refused(owner):
@@ -195,13 +201,13 @@ def test_request_to_a_readonly_partition_is_refused(owner):
         for partition in range(3):
             route.mark(partition, readonly=partition in readonly, waiting=False)
         assert call.feed(b"".join(data)) == len(b"".join(data))
-        assert call.waits_for is None
+        assert call.obstacle is Obstacle.NO_OBSTACLE
         answers = unframe(call.take_answers(), api_pb2.PublishResponse)
         assert [answer.correlationId for answer in answers] == [f"{partition}" for partition in readonly]
         for answer in answers:
             assert answer.asyncError.code == api_pb2.PublishAsyncError.READONLY
             assert answer.HasField("ack")
-        assert len(publishes(call.take_publishes())) == 3 - len(readonly)
+        assert len(publishes(call.upstream.take())) == 3 - len(readonly)
 
 
 def test_requests_wait_for_a_resuming_partition(owner):
@@ -213,26 +219,29 @@ def test_requests_wait_for_a_resuming_partition(owner):
     ]
     whole = memoryview(b"".join(data))
     call.feed(data[1])  # the call knows the route already
-    call.take_publishes()
+    call.upstream.take()
     route.mark(1, readonly=False, waiting=True)
     taken = call.feed(whole)
-    assert (taken, call.waits_for) == (len(data[0]), (b"orders", 1))
-    assert [subject for subject, _ in publishes(call.take_publishes())] == ["shop.orders"]
+    assert (taken, call.obstacle) == (len(data[0]), Obstacle.PARTITION_NOT_READY)
+    assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders"]
+    assert call.blocked == ("orders", 1, "1")
     # Nothing has changed: it stops at the same place, and nothing is sent twice.
-    assert (call.feed(whole[taken:]), call.waits_for) == (0, (b"orders", 1))
-    assert (call.take_publishes(), call.take_answers()) == (b"", b"")
+    assert (call.feed(whole[taken:]), call.obstacle) == (0, Obstacle.PARTITION_NOT_READY)
+    assert (call.upstream.take(), call.take_answers()) == (b"", b"")
     # Waiting was in vain for the first one; the next one waits anew.
     more = call.feed(whole[taken:], "the disk is gone")
-    assert (more, call.waits_for) == (len(data[1]) + len(data[2]), (b"orders", 1))
+    assert (more, call.obstacle) == (len(data[1]) + len(data[2]), Obstacle.PARTITION_NOT_READY)
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
-    assert answer.asyncError == api_pb2.PublishAsyncError(code="INTERNAL", message="the disk is gone")
+    assert answer.asyncError == api_pb2.PublishAsyncError(
+        code="INTERNAL", message="the disk is gone", reasonCode="INTERNAL"
+    )
     assert answer.correlationId == "1"
-    assert [subject for subject, _ in publishes(call.take_publishes())] == ["shop.orders.2"]
+    assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.2"]
     route.mark(1, readonly=False, waiting=False)
     # A failure that was overtaken by a resume refuses nothing.
     assert call.feed(whole[taken + more :], "the disk is gone") == len(data[3])
-    assert call.waits_for is None
-    assert [subject for subject, _ in publishes(call.take_publishes())] == ["shop.orders.1"]
+    assert call.obstacle is Obstacle.NO_OBSTACLE
+    assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.1"]
     assert call.take_answers() == b""
 
 
@@ -240,7 +249,7 @@ def test_requests_do_not_wait_for_a_readonly_partition(owner):
     call = owner.open()
     owner.table.get(b"strict").mark(0, readonly=True, waiting=True)
     call.feed(frame(api_pb2.PublishRequest(stream="strict", ackPolicy="NONE")))
-    assert call.waits_for is None
+    assert call.obstacle is Obstacle.NO_OBSTACLE
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError.code == api_pb2.PublishAsyncError.READONLY
 
@@ -259,7 +268,7 @@ def test_request_to_a_deleted_stream_is_refused(owner):
     call.feed(request)
     owner.table.put(StreamRoute(b"orders", b"new.orders", 1, False))
     call.feed(request)
-    assert [subject for subject, _ in publishes(call.take_publishes())] == ["shop.orders", "new.orders"]
+    assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders", "new.orders"]
     assert len(unframe(call.take_answers(), api_pb2.PublishResponse)) == 1
 
 
@@ -309,14 +318,6 @@ def test_late_and_malformed_acks_are_counted_and_dropped(owner):
     assert successor.take_answers() == b""
 
 
-def test_first_ack_is_kept_unchanged(owner):
-    call = owner.open(first_only=True)
-    assert call.take_first_ack() is None
-    owner.deliver(call.inbox, ack_envelope(offset=3))
-    owner.deliver(call.inbox, ack_envelope(offset=4))
-    assert api_pb2.Ack.FromString(call.take_first_ack()).offset == 3
-
-
 def test_many_calls_share_the_router(owner):
     calls = [owner.open() for _ in range(200)]
     for call in calls[::2]:
@@ -342,7 +343,7 @@ def test_random_requests_are_refused_or_published(data):
     except ValueError:
         return
     assert request is not None
-    sent = publishes(call.take_publishes())
+    sent = publishes(call.upstream.take())
     answers = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert len(sent) + len(answers) == 1
     if sent:
@@ -370,46 +371,49 @@ def test_unary_publish_equals_a_streamed_one(owner):
         key=b"k", value=b"v", stream="orders", partition=2, headers={"a": b"1"}, correlationId="c",
         ackPolicy="ALL", expectedOffset=-1,
     )  # fmt: skip
-    one, many = owner.open(first_only=True), owner.open(first_only=True)
-    assert one.begin(request.SerializeToString())
+    one, many = owner.open(unary=True), owner.open()
+    assert one.offer(request.SerializeToString())
     many.feed(frame(request))
-    [(subject, message)] = publishes(one.take_publishes())
-    assert message.ackInbox == one.inbox.decode()
-    message.ackInbox = many.inbox.decode()
-    assert publishes(many.take_publishes()) == [(subject, message)]
+    [(subject, message)] = publishes(one.upstream.take())
+    message.ackInbox = message.ackInbox.replace(one.inbox.decode(), many.inbox.decode())
+    assert publishes(many.upstream.take()) == [(subject, message)]
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"stream": "nothing"},
-        {"stream": "orders", "partition": 3},
-        {"stream": "strict", "ackPolicy": "NONE"},
-        {"stream": "orders", "ackPolicy": 7},
-        {"stream": "orders", "ackInbox": "mine"},
-        {"stream": "orders", "partition": 1},
-        {"stream": "orders", "partition": 2},
-        {"stream": "orders", "value": bytes(300)},
-    ],
-)
-def test_unusual_unary_publish_is_left_to_the_slow_path(owner, fields):
-    owner.table.get(b"orders").mark(1, readonly=True, waiting=False)
+@pytest.mark.parametrize("fields", [{"ackInbox": "mine"}, {"partition": 2}, {"value": bytes(300)}])
+def test_offer_of_a_request_that_has_to_wait_has_no_effect(owner, fields):
     owner.table.get(b"orders").mark(2, readonly=False, waiting=True)
-    call = owner.open(max_payload=250, first_only=True)
-    assert not call.begin(api_pb2.PublishRequest(**fields).SerializeToString())
-    assert call.take_publishes() == call.take_answers() == b""
-    assert call.waits_for is None
-    assert call.outstanding == 0
-    assert call.first_response() is None
-    assert not call.begin(b"\xff")
-    assert call.begin(api_pb2.PublishRequest(stream="orders").SerializeToString())
+    call, quota = owner.open(max_payload=250, unary=True), Buckets(10, True, False)
+    call.meter = Meter((quota,), "ann", lambda: 0)
+    assert not call.offer(api_pb2.PublishRequest(stream="orders", **fields).SerializeToString())
+    assert not call.offer(b"\xff")
+    assert call.upstream.take() == call.take_answers() == b""
+    assert (call.outstanding, call.published, quota.buckets) == (0, False, {})
+    assert call.offer(api_pb2.PublishRequest(stream="orders").SerializeToString())
+
+
+def test_quotas_are_charged_together_or_not_at_all(owner):
+    messages, of_streams = Buckets(2, True, False), Buckets(1000, False, True)
+    messages.slice = 2
+    call = owner.open()
+    call.meter = Meter((of_streams, messages), "ann", lambda: 0)
+    refused = frame(api_pb2.PublishRequest(stream="orders", partition=9))
+    good = frame(api_pb2.PublishRequest(stream="orders", value=bytes(90)))  # of 100 bytes
+    assert call.feed(refused * 5 + good * 9) == 5 * len(refused) + 3 * len(good)
+    assert (call.obstacle, call.meter.due) == (Obstacle.QUOTA_EXCEEDED, (messages, "ann", 1))
+    assert of_streams.available_at("orders", 0) == pytest.approx(700)
+    # The call has waited for its turn, in which it may take a slice.
+    messages.charge_at("ann", 1, 0)
+    call.meter.note_paid()
+    assert call.feed(good * 6) == 2 * len(good)
+    assert call.feed(good * 4) == 0
+    assert (messages.available_at("ann", 0), of_streams.available_at("orders", 0)) == pytest.approx((-3, 500))
 
 
 def test_each_message_gets_one_answer_in_any_order_of_acks(owner):
     call = owner.open()
     for number in range(100):
         call.feed(frame(api_pb2.PublishRequest(stream="orders", correlationId=f"{number}")))
-    sent = [message for _, message in publishes(call.take_publishes())]
+    sent = [message for _, message in publishes(call.upstream.take())]
     acked = sent[::3] + sent[1::3]
     random.Random(1).shuffle(acked)
     for message in acked:
@@ -427,7 +431,7 @@ def test_each_message_gets_one_answer_in_any_order_of_acks(owner):
         owner.deliver(message.ackInbox.encode(), ack_envelope(stream="orders"))
     assert call.take_answers() == b""
     call.feed(frame(api_pb2.PublishRequest(stream="orders", correlationId="next")))
-    [(_, message)] = publishes(call.take_publishes())
+    [(_, message)] = publishes(call.upstream.take())
     owner.deliver(message.ackInbox.encode(), ack_envelope(stream="orders", correlationId="next"))
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert (answer.correlationId, call.outstanding) == ("next", 0)
@@ -443,7 +447,7 @@ def send(owner, call, *requests):
                 )
             )
         )
-    return [message for _, message in publishes(call.take_publishes())]
+    return [message for _, message in publishes(call.upstream.take())]
 
 
 def failures(call):
@@ -485,23 +489,23 @@ def test_refusal_leaves_a_doubt_if_messages_were_acked_before(owner):
 def test_only_messages_above_a_new_limit_are_refused(owner):
     call = owner.open()
     send(owner, call, ("orders", 0, 1), ("orders", 0, 5000), ("orders", 0, 1))
-    other = owner.open(first_only=True)
-    assert other.begin(api_pb2.PublishRequest(stream="orders", value=bytes(3000)).SerializeToString())
+    other = owner.open(unary=True)
+    assert other.offer(api_pb2.PublishRequest(stream="orders", value=bytes(3000)).SerializeToString())
     owner.router.refuse_larger(4000, "too large", "?", "again")
     assert failures(call) == [("1", "too large"), ("2", "again")]
-    assert (call.outstanding, other.outstanding, other.failure) == (1, True, None)
+    assert (call.outstanding, other.outstanding, other.failed) == (1, 1, False)
     send(owner, call, ("orders", 0, 3000), ("orders", 0, 1))
     owner.router.refuse_larger(2000, "too large", "?", "again")
     assert failures(call) == [("0", "too large?")]
     assert (call.outstanding, other.outstanding) == (2, False)
-    assert (other.failure, other.refused) == ("too large?", True)
+    assert failures(other) == [("", "too large?")]
 
 
 def test_refusal_without_ack_does_not_answer_another_message(owner):
     call = owner.open()
     for policy in ("NONE", "LEADER"):
         call.feed(frame(api_pb2.PublishRequest(stream="orders", correlationId=policy, ackPolicy=policy)))
-    refused, _ = (message for _, message in publishes(call.take_publishes()))
+    refused, _ = (message for _, message in publishes(call.upstream.take()))
     refusal = ack_envelope(stream="orders", correlationId="NONE", ackError="UNKNOWN")
     owner.deliver(refused.ackInbox.encode(), refusal)
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
@@ -510,11 +514,12 @@ def test_refusal_without_ack_does_not_answer_another_message(owner):
 
 @pytest.mark.parametrize("policy, wait", [("NONE", True), ("LEADER", False), ("ALL", False)])
 def test_unary_publish_without_ack_has_no_inbox(owner, policy, wait):
-    call = owner.open(first_only=True)
+    call = owner.open(unary=True)
     request = api_pb2.PublishRequest(stream="orders", value=b"v", ackPolicy=policy)
-    assert call.begin(request.SerializeToString(), wait)
+    call.silent = not wait
+    assert call.offer(request.SerializeToString())
     assert call.outstanding == 0
-    assert publishes(call.take_publishes()) == [
+    assert publishes(call.upstream.take()) == [
         (
             "shop.orders",
             api_pb2.Message(stream="orders", subject="shop.orders", value=b"v", ackPolicy=policy),
@@ -522,36 +527,57 @@ def test_unary_publish_without_ack_has_no_inbox(owner, policy, wait):
     ]
 
 
+def open_unary(owner, subject=b"", **fields):
+    """Return a unary call that has published a message, and the inbox of that message."""
+    call = owner.open(unary=True)
+    call.inbox_checked = True
+    if subject:
+        call.use_subject(subject)
+    assert call.offer(api_pb2.PublishRequest(**fields).SerializeToString())
+    [(_, message)] = publishes(call.upstream.take())
+    return call, message.ackInbox.encode()
+
+
 def test_first_ack_of_a_unary_publish_is_its_response(owner):
-    call = owner.open(first_only=True)
-    assert call.first_response() is None
+    call, inbox = open_unary(owner, stream="orders")
+    owner.deliver(inbox, ack_envelope(stream="orders", offset=3, correlationId="c"))
+    owner.deliver(inbox, ack_envelope(stream="orders", ackError="TOO_LARGE"))
     ack = api_pb2.Ack(stream="orders", offset=3, correlationId="c")
-    owner.deliver(call.inbox, ack_envelope(stream="orders", offset=3, correlationId="c"))
-    owner.deliver(call.inbox, ack_envelope(stream="orders", ackError="TOO_LARGE"))
-    response = call.first_response()
-    assert response[:5] == b"\0" + len(response[5:]).to_bytes(4, "big")
-    assert api_pb2.PublishResponse.FromString(response[5:]) == api_pb2.PublishResponse(ack=ack)
+    assert unframe(call.take_answers(), api_pb2.PublishResponse) == [api_pb2.PublishResponse(ack=ack)]
+    assert not call.failed
 
 
-def test_negative_first_ack_is_not_a_response(owner):
-    call = owner.open(first_only=True)
-    owner.deliver(call.inbox, ack_envelope(stream="orders", ackError="TOO_LARGE"))
-    owner.deliver(call.inbox, ack_envelope(stream="orders"))
-    assert call.first_response() is None
-    assert api_pb2.Ack.FromString(call.take_first_ack()).ackError == api_pb2.Ack.TOO_LARGE
+def test_negative_first_ack_fails_a_unary_publish(owner):
+    call, inbox = open_unary(owner, stream="orders")
+    owner.deliver(inbox, ack_envelope(stream="orders", ackError="INCORRECT_OFFSET"))
+    owner.deliver(inbox, ack_envelope(stream="orders"))
+    assert (call.failed, failures(call)) == (True, [("", "incorrect expected offset")])
+
+
+def test_publish_to_a_subject_returns_a_negative_ack_of_any_stream(owner):
+    call, inbox = open_unary(owner, b"anywhere")
+    owner.deliver(inbox, ack_envelope(stream="other", ackError="TOO_LARGE"))
+    (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
+    assert answer == api_pb2.PublishResponse(ack=api_pb2.Ack(stream="other", ackError="TOO_LARGE"))
+
+
+def test_ack_on_the_inbox_of_a_client_has_to_be_of_the_stream(owner):
+    call, inbox = open_unary(owner, stream="orders", ackInbox="mine")
+    call.deliver(ack_envelope(stream="other"))
+    assert (inbox, call.outstanding) == (b"mine", 1)
+    call.deliver(b"garbage")
+    assert failures(call) == [("", "what arrived on the ackInbox is not an ack")]
 
 
 @pytest.mark.parametrize("error", ["OK", "UNKNOWN"])
 def test_ack_of_another_stream_does_not_answer_a_publish(owner, error):
-    call = owner.open(first_only=True)
-    assert call.begin(api_pb2.PublishRequest(stream="orders").SerializeToString())
+    call, inbox = open_unary(owner, stream="orders")
     for other in ("order", "orders2", "ORDERS", ""):
-        assert owner.deliver(call.inbox, ack_envelope(stream=other, ackError=error)) == []
-    assert (call.outstanding, call.take_first_ack()) == (1, None)
+        assert owner.deliver(inbox, ack_envelope(stream=other, ackError=error)) == []
+    assert (call.outstanding, call.take_answers()) == (1, b"")
     assert (call.acks_of_others, call.other) == (4, b"order")
-    assert owner.deliver(call.inbox, ack_envelope(stream="orders", offset=7)) == [call.owner]
+    assert owner.deliver(inbox, ack_envelope(stream="orders", offset=7)) == [call.owner]
     assert call.outstanding == 0
-    assert api_pb2.Ack.FromString(call.take_first_ack()).offset == 7
 
 
 def test_message_is_acked_only_by_its_own_stream(owner):
@@ -564,7 +590,7 @@ def test_message_is_acked_only_by_its_own_stream(owner):
         for name in names:
             call.feed(frame(api_pb2.PublishRequest(stream=name, correlationId=f"{turn} {name}")))
     inboxes = {}
-    for _, message in publishes(call.take_publishes()):
+    for _, message in publishes(call.upstream.take()):
         inboxes.setdefault(message.stream, set()).add(message.ackInbox.rpartition("-")[0])
         for name in reversed(names):
             envelope = ack_envelope(stream=name, correlationId=message.correlationId)
@@ -607,8 +633,6 @@ def test_refusal_has_a_reason(owner, fields, code, text):
     owner.deliver(call.inbox, ack_envelope(stream="orders", correlationId="c", **fields))
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert (answer.asyncError, answer.correlationId) == (
-        api_pb2.PublishAsyncError(code=code, message=text),
+        api_pb2.PublishAsyncError(code=code, message=text, reasonCode=code),
         "c",
     )
-    ack = api_pb2.Ack(**fields)
-    assert explain_refusal(ack.ackError, ack.reason.encode()) == (answer.asyncError.code, text)

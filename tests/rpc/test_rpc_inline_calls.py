@@ -55,23 +55,16 @@ class Api(api_grpc.APIServicer):
 RESPONSE = length_prefixed(api_pb2.PublishResponse(correlationId="at once").SerializeToString())
 
 
-@pytest.fixture(params=[True, False], ids=["guarded", "unguarded"])
-def guarded(request):
-    """Without a guard, a call that arrives as a whole has no stream until it waits."""
-    return request.param
-
-
 @pytest.fixture
-async def api(nursery, guarded):
+async def api(nursery):
     api = Api()
 
     def guard(context, message, end):
-        assert isinstance(message, api_pb2.PublishRequest)
         api.guarded += 1
-        if message.stream == "denied":
+        if ("who", "stranger") in context.metadata:
             raise rpc_error(StatusCode.PERMISSION_DENIED, "no")
 
-    api.server = RpcServer([api], guard=guard if guarded else None)
+    api.server = RpcServer([api], guard=guard)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     api.port = listeners[0].socket.getsockname()[1]
     await nursery.start(api.server.serve, listeners)
@@ -117,10 +110,9 @@ async def test_inline_call_can_be_answered_later(api, client):
     assert api.state == (2, 2, 0)
 
 
-async def test_declined_call_goes_to_the_handler(api, client, guarded):
+async def test_declined_call_goes_to_the_handler(api, client):
     assert await answer(client, await call(client, "task")) == "task"
     assert api.state == (1, 0, 1)
-    assert api.guarded == guarded
 
 
 async def test_partial_request_goes_to_the_handler(api, client):
@@ -142,20 +134,16 @@ async def test_request_with_wrong_number_of_messages_is_refused(api, client, mes
 
 
 @pytest.mark.parametrize(
-    "guarded, stream, code, text",
-    [
-        *((guarded, "refuse", "5", "not here") for guarded in (True, False)),
-        *((guarded, "defect", "13", "KeyError") for guarded in (True, False)),
-        (True, "denied", "7", "no"),
-    ],
+    "stream, who, code, text",
+    [("refuse", "ann", "5", "not here"), ("defect", "ann", "13", "KeyError"), ("now", "stranger", "7", "no")],
 )
-async def test_call_can_fail_at_once(api, client, caplog, guarded, stream, code, text):
-    trailers = await client.trailers(await call(client, stream))
+async def test_call_can_fail_at_once(api, client, caplog, stream, who, code, text):
+    trailers = await client.trailers(await call(client, stream, who=who))
     assert trailers["grpc-status"] == code
     assert text in trailers["grpc-message"]
     assert ("KeyError" in caplog.text) == (stream == "defect")
     assert api.by_task == 0
-    assert api.guarded == guarded
+    assert api.guarded == 1
     assert await answer(client, await call(client, "now")) == "at once"
 
 

@@ -139,7 +139,7 @@ def test_streams_continue_after_an_outage_of_nats(make, nats):
     for purpose in ("streams", "acks", "publishes"):
         server.wait_log(f"liftbridge.nats.{purpose}: lost the connection to NATS")
     code, text = status_of(api.Publish, api_pb2.PublishRequest(stream="orders", value=b"lost"), timeout=10)
-    assert (code, text) == (grpc.StatusCode.UNKNOWN, "not connected to NATS")
+    assert (code, text) == (grpc.StatusCode.UNKNOWN, "the server has no connection to NATS")
     assert list(read(api).values()) == [b"before"]
     nats.start()
     publish_again_and_again(api, b"after")

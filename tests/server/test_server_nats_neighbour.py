@@ -102,7 +102,7 @@ def test_message_with_the_headers_of_a_plain_copy_is_stored(servers, client, nat
 def test_header_that_nats_cannot_carry_is_refused(servers, client, nats, headers, inbox):
     s = fresh()
     client.create_stream(s, nats_plain=True)
-    with pytest.raises(grpc.RpcError, match="has to be valid in NATS"):
+    with pytest.raises(grpc.RpcError, match=r"(?s)INVALID_ARGUMENT.*has to be valid in NATS"):
         publish(servers[0].api(), s, b"x", headers=headers, ackInbox=inbox)
     assert stored(servers, nats, s) == []
 

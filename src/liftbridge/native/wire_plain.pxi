@@ -140,29 +140,6 @@ cdef int put_plain(Bytes* b, bytes subject, bytes marks, const PlainMessage* mes
     return 0
 
 
-def encode_plain_copy(bytes subject, bytes marks, bytes message, bytes value) -> tuple[bytes, int]:
-    """Return the HPUB command for a serialized `Message` with this value, and the size that NATS limits.
-
-    Raises ValueError if NATS cannot represent a header.
-    """
-    cdef PlainMessage plain
-    cdef Bytes command
-    plain.fields = <const uint8_t*> PyBytes_AS_STRING(message)
-    plain.end = plain.fields + len(message)
-    plain.headers_field = 9
-    plain.value = <const uint8_t*> PyBytes_AS_STRING(value)
-    plain.value_length = len(value)
-    cdef Py_ssize_t block_size = plain_block_size(&plain, len(marks))
-    if block_size < 0:
-        raise ValueError(UNFIT_HEADER.decode())
-    bytes_init(&command)
-    try:
-        put_plain(&command, subject, marks, &plain, block_size)
-        return bytes_take(&command), block_size + len(value)
-    finally:
-        bytes_free(&command)
-
-
 cdef bint is_plain_copy(
     const uint8_t* mark, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
     size_t block_size,

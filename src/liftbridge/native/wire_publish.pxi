@@ -1,4 +1,10 @@
-# Converts publish requests to NATS messages, and acks to responses. Included by _wire.pyx.
+# The publish pipeline, which every message of `Publish`, `PublishAsync` and `PublishToSubject` passes. Included by
+# _wire.pyx.
+#
+# `PublishCall.publish` has the steps. Each one passes a request, refuses it, or stops the call because something has to
+# be waited for. broker/api/publish_servicer.py does the waiting, and then offers the same request again.
+#
+# Invariant: a request at which the call has stopped has had no effect, and has taken nothing from a quota.
 
 cdef enum:
     # PublishAsyncError.Code
@@ -21,180 +27,13 @@ cdef enum:
 MAX_OUTSTANDING = MOST_OUTSTANDING
 MAX_ANSWERS = MOST_ANSWERS
 
-cdef enum:
-    # Of a partition, in StreamRoute.flags.
-    ROUTE_READONLY = 1
-    ROUTE_WAITING = 2
 
-
-cdef class StreamRoute:
-    """The route of publishes to a stream.
-
-    `subject` is the base subject. The subject of partition N > 0 is `subject.N`. With `check_offsets`, the stream has
-    optimistic concurrency control, and a publish has to request an ack. A partition may be readonly. It may also be
-    paused or still opening: then a message would be lost, and the publisher has to wait. An `internal` stream only
-    accepts messages of the servers, which do not use this route. `acked` says whether a message was acked since NATS
-    last refused one. `sinks` has those of the partitions that this server leads, which may take messages directly.
-    With `plain`, NATS subscribers get plain copies, and the envelopes go to private subjects.
-    """
-
-    cdef readonly bytes name
-    cdef readonly bytes subject
-    cdef readonly int partitions
-    cdef readonly bint check_offsets
-    cdef readonly bint internal
-    cdef readonly dict sinks
-    cdef readonly PlainRoute plain
-    cdef bint acked
-    cdef uint8_t* flags  # of each partition; NULL as long as none has any
-
-    def __init__(
-        self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False, PlainRoute plain=None,
-    ):
-        self.plain = plain
-        self.name = name
-        self.subject = subject
-        self.partitions = partitions
-        self.check_offsets = check_offsets
-        self.internal = internal
-        self.sinks = {}
-
-    def __dealloc__(self):
-        free(self.flags)
-
-    cpdef int partition_of(self, bytes subject) except -2:
-        """Return the partition with this subject, or -1."""
-        cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(subject)
-        cdef size_t length = len(self.subject)
-        cdef uint64_t number = 0
-        if not subject.startswith(self.subject):
-            return -1
-        if <size_t> len(subject) == length:
-            return 0
-        if p[length] != 46 or p[length + 1] == 48:
-            return -1
-        if get_decimal(p + length + 1, len(subject) - length - 1, &number) < 0:
-            return -1
-        if number >= <uint64_t> self.partitions:
-            return -1
-        return <int> number
-
-    def mark(self, int partition, *, bint readonly, bint waiting) -> None:
-        """Change the state of a partition, also for calls that already know the route."""
-        if not 0 <= partition < self.partitions:
-            raise IndexError(f"{self.name!r} has {self.partitions} partitions, not {partition}")
-        if self.flags == NULL:
-            if not readonly and not waiting:
-                return
-            self.flags = <uint8_t*> calloc(self.partitions, 1)
-            if self.flags == NULL:
-                raise MemoryError
-        self.flags[partition] = (ROUTE_READONLY if readonly else 0) | (ROUTE_WAITING if waiting else 0)
-
-
-cdef class RouteTable:
-    """The routes of all streams by name. Calls keep the route that they used last, until `version` changes.
-
-    `copies` has the copies of messages that were stored directly. They leave before later messages.
-    `retentions` returns for the name of a stream how long it keeps messages, in ns. Without it, that is for ever.
-    """
-
-    cdef public object retentions
-    cdef dict routes
-    cdef CopyQueue copies
-    cdef readonly uint64_t version
-
-    def __init__(self, CopyQueue copies=None):
-        self.routes = {}
-        self.copies = copies
-        self.version = 1
-
-    def put(self, StreamRoute route) -> None:
-        """Add or replace the route of a stream."""
-        cdef StreamRoute before = self.routes.get(route.name)
-        if before is not None:
-            route.acked = before.acked
-            route.sinks = before.sinks
-        self.routes[route.name] = route
-        self.version += 1
-
-    def remove(self, bytes name) -> None:
-        """Remove the route of a stream."""
-        self.routes.pop(name, None)
-        self.version += 1
-
-    def get(self, bytes name):
-        """Return the route of a stream, or None."""
-        return self.routes.get(name)
-
-    def touch(self) -> None:
-        """Let every call request its routes and permissions again."""
-        self.version += 1
-
-
-cdef struct Request:
-    const uint8_t* key
-    size_t key_length
-    const uint8_t* value
-    size_t value_length
-    const uint8_t* stream
-    size_t stream_length
-    const uint8_t* correlation
-    size_t correlation_length
-    int64_t partition
-    int64_t policy
-    int64_t expected_offset
-    size_t headers_size        # all entries with tags and lengths
-    bint has_inbox             # the request names an ack inbox, which only unary calls use
-    Numbered numbered
-
-
-cdef int decode_request(const uint8_t* p, const uint8_t* end, Request* request) noexcept nogil:
-    """Decode a `PublishRequest`. Returns -1 if it is invalid."""
-    cdef Field field
-    request.key = request.value = request.stream = request.correlation = p
-    request.key_length = request.value_length = request.stream_length = request.correlation_length = 0
-    request.partition = request.policy = request.expected_offset = 0
-    request.headers_size = 0
-    request.has_inbox = False
-    memset(&request.numbered, 0, sizeof(Numbered))
-    while p < end:
-        p = get_field(p, end, &field)
-        if p == NULL:
-            return -1
-        if field.wire == 2:
-            if field.number == 1:
-                request.key = field.data
-                request.key_length = field.length
-            elif field.number == 2:
-                request.value = field.data
-                request.value_length = field.length
-            elif field.number == 5:
-                if not is_header_entry(field.data, field.length):
-                    return -1
-                request.headers_size += 1 + varint_size(field.length) + field.length
-            elif field.number == 3 or field.number == 6 or field.number == 7:
-                if not is_utf8(field.data, field.length):
-                    return -1
-                if field.number == 3:
-                    request.stream = field.data
-                    request.stream_length = field.length
-                elif field.number == 7:
-                    request.correlation = field.data
-                    request.correlation_length = field.length
-                else:
-                    request.has_inbox = field.length > 0
-        elif field.wire == 0:
-            if field.number == 4:
-                # Protobuf uses the low 32 bits of an int32.
-                request.partition = <int> <uint32_t> field.value
-            elif field.number == 8:
-                request.policy = <int> <uint32_t> field.value
-            elif field.number == 9:
-                request.expected_offset = <int64_t> field.value
-        elif field.number >= PRODUCER_FIELD:
-            get_numbered(&field, &request.numbered)
-    return 0
+cpdef enum Obstacle:
+    NO_OBSTACLE
+    PARTITION_NOT_READY  # it is paused, opening, or without a leader
+    ACK_INBOX_UNCHECKED  # the request names an inbox, which has to be checked and subscribed to
+    PAYLOAD_LIMIT        # the message exceeds the last known max_payload of NATS, which may have been raised
+    QUOTA_EXCEEDED
 
 
 cdef uint64_t NO_NUMBER = 0xFFFFFFFFFFFFFFFF
@@ -203,93 +42,97 @@ cdef struct Place:
     size_t stream  # its number in the call
     int partition
 
+cdef struct Layout:  # of an envelope
+    size_t stream  # its number in the call
+    bint waits     # for an ack
+    size_t subject_length
+    size_t inbox_length
+    size_t size
+    PlainMessage plain
+    Py_ssize_t plain_block  # the size of the headers of its plain copy; 0 without one, -1 if they are invalid
+
+cdef enum:
+    # What has become of an ack.
+    ACK_ANSWERED = 0
+    ACK_IGNORED = 1
+    ACK_INVALID = 2
+
 cdef struct Name:
     const uint8_t* data
     size_t length
 
 
+@cython.final
 cdef class PublishCall(Intake):
     """The messages of one gRPC publish call. Converts requests to NATS messages, and acks to responses.
 
-    `inbox` receives the acks of this call. `slot` and `generation` in it identify the call for `AckRouter`. Several
-    streams may store the same subject, and each sends an ack. So the call numbers its streams. A message to stream N >
-    0 has the inbox `<inbox>-N`, and only acks of that stream count. `acks_of_others` is the number of other acks, and
-    `other` is the stream that sent the first one. Without streams, every ack counts. A call with many messages also
-    numbers these, in `<inbox>-N-M`, and answers each once.
+    `inbox` receives the acks of this call. `slot` and `generation` in it identify the call for `AckRouter`. The call
+    numbers its streams and its messages, and message M to stream N has the inbox `<inbox>-N-M`. Several streams may
+    record the same subject, but only the ack of stream N counts, and each message is answered once.
 
-    A message whose partition has an open `DirectPath` goes to its sink instead, and `store` has it appended.
-
-    `upstream` is the connection to NATS. While it is closed, requests are answered with an error. `outstanding` is the
-    number of messages that wait for an ack.
+    A message whose partition has an open `DirectPath` goes to its sink instead of `upstream`, the connection to NATS.
 
     As an `Intake`, it publishes requests without waiting, within the limits for outstanding messages. The answers go to
-    `outlet`, the `CallStream` of the call, if it is set and has space, and if nobody has set `awaited`. Otherwise
-    `answered` calls the owner.
+    `outlet`, the `CallStream` of the call, if it is set and has space, and if nobody has set `awaited`. Otherwise the
+    method `answered` of the owner is called.
 
-    `permit` gets the name of a stream, and returns None if this call may publish to it, or the text of the refusal. It
-    is called once per stream and version of the routes. `denied` counts the refused messages.
+    A `unary` call has one message and at most one answer, and its request may name an ack inbox.
 
-    With `first_only`, the call has one message. `failure` is the reason if it gets no ack, or None. `refused` says
-    whether NATS has refused it.
-
-    `waits_for` is the stream and the partition of the request at which `feed` has stopped, because the partition is not
-    ready. Otherwise None. `too_large` says whether it has stopped at a message that is too large for NATS. With
-    `limit_checked`, it refuses such messages.
+    Attributes:
+        permit: gets the name of a stream, and returns None if this call may publish to it, or the text of the refusal.
+            It is called once per stream and version of the routes. `denied` counts the refused messages.
+        meter: charges the messages to quotas. None without quotas.
+        silent: whether the caller of a unary call does not wait for an ack.
+        obstacle: why the call has stopped at a request. `blocked` has the stream, the partition and the correlation id
+            of that request.
+        limit_checked, inbox_checked: set by the owner when it has dealt with these obstacles.
+        failed: whether an answer was an error.
+        acks_of_others, other: the number of acks from other streams, and the stream that sent the first one.
     """
 
     cdef RouteTable table
-    cdef StreamRoute route
-    cdef uint64_t route_version
     cdef readonly bytes inbox
     cdef readonly uint64_t slot
     cdef readonly uint64_t generation
     cdef readonly Outgoing upstream
+    cdef public object owner
     cdef public CallStream outlet
     cdef public bint awaited
-    cdef Bytes publishes
-    cdef Bytes answers
-    cdef Unacked unacked  # None with `first_only`
-    cdef uint64_t given_up  # all messages below this number were answered
-    cdef bint waits       # for the only ack, with `first_only`
-    cdef readonly str failure
-    cdef readonly bint refused
-    cdef public object owner
-    cdef readonly object waits_for
-    cdef readonly bint too_large
-    cdef public bint limit_checked
-    cdef bint touched
-    cdef bint first_only
-    cdef bint negative  # the first ack, with `first_only`
-    cdef bint silent    # whether to publish without an inbox
+    cdef readonly bint unary
+    cdef public bint silent
     cdef public object permit
     cdef readonly uint64_t denied
-    cdef dict streams   # the numbers of the streams by name
-    cdef Name* names    # their names by number; the keys of `streams` own the bytes
-    cdef size_t count
-    cdef size_t capacity
-    cdef bytes stream   # of the last message
-    cdef size_t number  # of that stream
-    cdef StreamRoute sent
-    cdef bytes subject  # of the only message, with `first_only`; None for that of `partition` of `sent`
-    cdef int partition
-    cdef size_t size
-    cdef bytes reply    # the inbox for its acks
+    cdef public Meter meter
+    cdef readonly Obstacle obstacle
+    cdef readonly tuple blocked
+    cdef public bint limit_checked
+    cdef public bint inbox_checked
+    cdef readonly bint failed
     cdef readonly uint64_t acks_of_others
     cdef Bytes other_name
-    cdef bytes refusal  # why the last request was not permitted
-    cdef dict known     # with `permit`: a route, None without a stream, or the text of a refusal
-    cdef list filled    # the sinks that have messages for `store`, or None
-    cdef int64_t now    # ns, while there are such sinks
-    cdef bint full      # whether one of them has a full batch
-
-    def __cinit__(self):
-        bytes_init(&self.publishes)
-        bytes_init(&self.answers)
-        bytes_init(&self.other_name)
+    cdef StreamRoute subject_route  # see `use_subject`
+    cdef dict known          # by name: a route, None without a stream, or the text of a refusal
+    cdef uint64_t known_version
+    cdef StreamRoute route   # the last one that was found
+    cdef dict streams        # the numbers of the streams by name
+    cdef list routes         # their routes by number
+    cdef Name* names         # their names by number; the keys of `streams` own the bytes
+    cdef size_t count
+    cdef size_t capacity
+    cdef StreamRoute sent    # the route of the last message
+    cdef size_t number       # of its stream
+    cdef Bytes publishes
+    cdef Bytes answers
+    cdef Unacked unacked
+    cdef uint64_t given_up   # all messages below this number were answered
+    cdef bint touched
+    cdef list filled         # the sinks that have messages for `store`, or None
+    cdef int64_t now         # ns, while there are such sinks
+    cdef bint full           # whether one of them has a full batch
 
     def __init__(
         self, owner, RouteTable table, bytes inbox, uint64_t slot, uint64_t generation, Outgoing upstream not None,
-        bint first_only=False,
+        bint unary=False,
     ):
         self.owner = owner
         self.table = table
@@ -297,11 +140,11 @@ cdef class PublishCall(Intake):
         self.slot = slot
         self.generation = generation
         self.upstream = upstream
-        self.first_only = first_only
-        self.unacked = None if first_only else Unacked()
+        self.unary = unary
+        self.unacked = Unacked()
         self.known = {}
         self.streams = {}
-        self.reply = inbox
+        self.routes = []
 
     def __dealloc__(self):
         bytes_free(&self.publishes)
@@ -314,49 +157,39 @@ cdef class PublishCall(Intake):
         """The first stream whose ack did not count, or b""."""
         return PyBytes_FromStringAndSize(<char*> self.other_name.data, self.other_name.length)
 
-    def expect(self, bytes stream) -> bytes:
-        """Return the inbox for a message that only this stream may ack."""
-        cdef Name* grown
-        cdef size_t number, capacity
-        cdef object known = self.streams.get(stream)
-        if known is not None:
-            number = known
-        else:
-            number = self.count
-            if number == self.capacity:
-                capacity = 8 * self.capacity if self.capacity else 1
-                grown = <Name*> realloc(self.names, capacity * sizeof(Name))
-                if grown == NULL:
-                    raise MemoryError
-                self.names = grown
-                self.capacity = capacity
-            self.streams[stream] = number
-            self.names[number].data = <const uint8_t*> PyBytes_AS_STRING(stream)
-            self.names[number].length = len(stream)
-            self.count += 1
-        self.stream = stream
-        self.number = number
-        self.reply = b"%s-%d" % (self.inbox, number) if number or self.unacked is not None else self.inbox
-        return self.reply
-
     @property
     def outstanding(self) -> int:
         """The number of messages that wait for an ack."""
-        return self.waits if self.unacked is None else self.unacked.waiting
+        return self.unacked.waiting
+
+    @property
+    def published(self) -> bool:
+        """Whether a message has passed all steps."""
+        return self.sent is not None
 
     @property
     def answers_size(self) -> int:
         """The number of bytes of responses that were not sent yet."""
         return self.answers.length
 
+    def use_subject(self, bytes subject, plain_recorders=()) -> None:
+        """Publish to a subject instead of a stream. The first ack of any stream is the answer, also if negative.
+
+        `plain_recorders` has the `PlainRoute` and the id of each partition with `nats-plain` that records the subject.
+        """
+        self.subject_route = StreamRoute(b"", subject, 1, False)
+        self.subject_route.acked = True  # unknown, so refusals of NATS have to admit the doubt
+        if plain_recorders:
+            self.subject_route.marks = b"".join([plain.mark for plain, _ in plain_recorders])
+            self.subject_route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
+
+    # -- entering the pipeline
+
     def feed(self, frames, str failure=None) -> int:
-        """Publish whole gRPC messages with publish requests. Returns how many bytes were used.
+        """Publish whole gRPC messages with publish requests, up to an `obstacle`. Returns how many bytes were used.
 
-        Stops before a request whose partition is not ready, and sets `waits_for`. If `failure` is given, waiting for
-        the first one has failed, and it is answered with this error.
-
-        Stops also before a message that is too large for NATS, unless its limit was just checked, and before an invalid
-        request. Raises ValueError if that is the first one.
+        If `failure` is given, waiting for the partition of the first request has failed, and this is its answer.
+        Stops also before an invalid request. Raises ValueError if that is the first one.
         """
         cdef Py_buffer view
         cdef size_t taken
@@ -368,32 +201,21 @@ cdef class PublishCall(Intake):
             )
         finally:
             PyBuffer_Release(&view)
-            self.store()
         if problem != NULL and taken == 0:
             raise ValueError(problem.decode())
         return taken
 
-    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, bytes failure, const char** problem) except -1:
-        """The work of `feed`. `problem` is set to what is wrong with the request at which it has stopped."""
-        cdef const uint8_t* p = data
-        cdef const uint8_t* end = data + size
-        cdef size_t length
+    def offer(self, bytes data) -> bool:
+        """Publish or refuse one serialized PublishRequest. Returns False, without any effect, if it is invalid or has
+        to wait."""
         cdef Request request
-        self.waits_for = None
-        self.too_large = False
-        while p < end:
-            length = message_length(p) if end - p >= GRPC_PREFIX else 0
-            if end - p < GRPC_PREFIX or p[0] != 0 or <size_t> (end - p) < GRPC_PREFIX + length:
-                problem[0] = "a gRPC message is compressed or cut off"
-                break
-            if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request) < 0:
-                problem[0] = "not a PublishRequest"
-                break
-            if self.publish(&request, p + GRPC_PREFIX, p + GRPC_PREFIX + length, failure):
-                break
-            failure = None
-            p += GRPC_PREFIX + length
-        return p - data
+        cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
+        if not self.upstream.has_room() or decode_request(p, p + len(data), &request) < 0:
+            return False
+        try:
+            return self.publish(&request, None) == NO_OBSTACLE
+        finally:
+            self.flush()
 
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1:
         cdef size_t taken
@@ -403,213 +225,205 @@ cdef class PublishCall(Intake):
             or self.answers.length > MOST_ANSWERS
         ):
             return 0
-        try:
-            taken = self.take(data, size, None, &problem)
-        finally:
-            self.store()
-        if self.publishes.length:
-            self.send_copies()
-            self.upstream.send(self.publishes.data, self.publishes.length)
-            bytes_clear(&self.publishes)
+        taken = self.take(data, size, None, &problem)
         if self.answers.length:
             self.tell()
         return taken
 
-    cpdef int store(self) except -1:
-        """Have the messages appended that were added to sinks. Their acks may arrive before this returns.
-
-        The messages of all calls in a turn share a batch. Only a unary call that comes first has its own, because an
-        answer during its read saves it a stream.
-        """
-        cdef Turn turn
-        cdef bint at_once
-        cdef PartitionSink sink
-        cdef list filled = self.filled
-        if filled is None:
-            return 0
-        self.filled = None
-        for sink in filled:
-            sink.path.admitted = False
-        self.table.copies.send_soon()
-        turn = self.table.copies.turn
-        at_once = self.full or not turn.is_open or (self.first_only and not turn.stored)
-        self.full, turn.stored = False, turn.is_open
-        for sink in filled:
-            if at_once:
-                sink.owner.on_messages()
-            else:
-                turn.last[sink.owner.on_messages] = None
-        return 0
-
-    cdef int send_copies(self) except -1:
-        return 0 if self.table.copies is None else self.table.copies.send()
-
-    cdef int tell(self) except -1:
-        """There are responses to send."""
-        if (
-            not self.awaited and self.outlet is not None
-            and self.outlet.put_at_once(self.answers.data, self.answers.length)
-        ):
-            bytes_clear(&self.answers)
-        else:
-            self.owner.answered()
-        return 0
-
-    def begin(self, bytes data, bint wait=True) -> bool:
-        """Publish the only request of a unary call, a serialized PublishRequest. Returns False without any effect if it
-        is not possible immediately, or if the request names its own inbox.
-
-        If the request needs no ack, or if nobody would `wait` for it, it is published without an inbox, and nothing is
-        `outstanding`. `store` has to follow.
-        """
+    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, bytes failure, const char** problem) except -1:
+        """The work of `feed`. `problem` is set to what is wrong with the request at which it has stopped."""
+        cdef const uint8_t* p = data
+        cdef const uint8_t* end = data + size
+        cdef size_t length
         cdef Request request
-        cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
-        cdef const uint8_t* end = p + len(data)
-        if decode_request(p, end, &request) < 0 or request.has_inbox:
-            return False
-        self.silent = not wait or request.policy == POLICY_NONE
-        if self.publish(&request, p, end, None) or self.answers.length:
-            self.answers.length = 0
-            self.waits_for = None
-            return False
-        return True
+        self.obstacle = NO_OBSTACLE
+        try:
+            while p < end:
+                length = message_length(p) if end - p >= GRPC_PREFIX else 0
+                if end - p < GRPC_PREFIX or p[0] != 0 or <size_t> (end - p) < GRPC_PREFIX + length:
+                    problem[0] = "a gRPC message is compressed or cut off"
+                    break
+                if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request) < 0:
+                    problem[0] = "not a PublishRequest"
+                    break
+                self.obstacle = <Obstacle> self.publish(&request, failure)
+                if self.obstacle != NO_OBSTACLE:
+                    self.blocked = (
+                        request.stream[:request.stream_length].decode(), request.partition,
+                        request.correlation[:request.correlation_length].decode(),
+                    )
+                    break
+                failure = None
+                p += GRPC_PREFIX + length
+        finally:
+            self.flush()
+        return p - data
 
-    cdef StreamRoute find(self, Request* request):
+    # -- the steps
+
+    cdef int publish(self, Request* request, bytes failure) except -1:
+        """Publish a request, or answer it with an error. Returns the `Obstacle` if neither is possible yet."""
+        cdef object found = self.find(request)
+        cdef StreamRoute route
+        cdef uint8_t flags
+        cdef Layout layout
+        cdef size_t size
+        if found is None:
+            return self.refuse(request, ERROR_NOT_FOUND, b"no such stream")
+        if not isinstance(found, StreamRoute):
+            self.denied += 1
+            return self.refuse(request, ERROR_PERMISSION_DENIED, found)
+        route = <StreamRoute> found
+        if route.internal:
+            return self.refuse(request, ERROR_PERMISSION_DENIED, b"only servers publish to this stream")
+        if request.partition < 0 or request.partition >= route.partitions:
+            return self.refuse(request, ERROR_NOT_FOUND, b"no such partition")
+        flags = route.flags[request.partition] if route.flags != NULL else 0
+        if flags & ROUTE_READONLY:
+            return self.refuse(
+                request, ERROR_READONLY, b"the partition is readonly; SetStreamReadonly makes it writable",
+            )
+        if route.check_offsets and request.policy == POLICY_NONE:
+            return self.refuse(request, ERROR_BAD_REQUEST, b"stream with concurrency control must have AckPolicy set")
+        if request.policy < POLICY_LEADER or request.policy > POLICY_NONE:
+            return self.refuse(
+                request, ERROR_BAD_REQUEST, b"unknown ack policy %d; it is LEADER, ALL or NONE" % request.policy,
+            )
+        if request.headers_size and (refusal := self.check_delay(request, route)) is not None:
+            return self.refuse(request, ERROR_BAD_REQUEST, refusal)
+        if not self.unary:
+            request.inbox_length = 0
+        elif request.inbox_length and not self.inbox_checked:
+            return ACK_INBOX_UNCHECKED
+        if not self.upstream.is_open:
+            return self.refuse(
+                request, ERROR_INTERNAL, self.upstream.closed_reason or b"the server has no connection to NATS",
+            )
+        self.measure(request, route, &layout)
+        if layout.plain_block < 0:
+            return self.refuse(request, ERROR_BAD_REQUEST, UNFIT_HEADER)
+        size = max(layout.size, layout.plain_block + request.value_length)
+        if size > self.upstream.max_message:
+            if not self.limit_checked:
+                return PAYLOAD_LIMIT
+            return self.refuse(
+                request, ERROR_INTERNAL,
+                b"the message is larger than NATS max_payload: it takes %d bytes with its envelope, and NATS accepts %d"
+                % (size, self.upstream.max_message),
+            )
+        if flags & ROUTE_WAITING:
+            return PARTITION_NOT_READY if failure is None else self.refuse(request, ERROR_INTERNAL, failure)
+        if self.meter is not None and not self.meter.charge(route.quota_owner, request.end - request.start):
+            return QUOTA_EXCEEDED
+        self.send(request, route, &layout)
+        return NO_OBSTACLE
+
+    cdef object find(self, Request* request):
+        """Return the route of the requested stream, None if there is no such stream, or why the call may not use it."""
         cdef StreamRoute route = self.route
-        if route is not None and self.route_version == self.table.version \
-                and request.stream_length == <size_t> len(route.name) \
+        cdef bytes name
+        cdef object found
+        if self.subject_route is not None:
+            return self.subject_route
+        if self.known_version != self.table.version or len(self.known) >= MAX_KNOWN:
+            self.known.clear()
+            self.known_version = self.table.version
+        elif route is not None and request.stream_length == <size_t> len(route.name) \
                 and memcmp(request.stream, PyBytes_AS_STRING(route.name), request.stream_length) == 0:
             return route
-        if self.permit is not None:
-            return self.find_permitted(request)
-        self.route = self.table.routes.get(
-            PyBytes_FromStringAndSize(<char*> request.stream, request.stream_length)
-        )
-        self.route_version = self.table.version
-        return self.route
-
-    cdef StreamRoute find_permitted(self, Request* request):
-        """Return the route of the requested stream. None with `refusal` set if the call may not publish to it."""
-        cdef bytes name = PyBytes_FromStringAndSize(<char*> request.stream, request.stream_length)
-        cdef object found
-        if self.route_version != self.table.version or len(self.known) >= MAX_KNOWN:
-            self.known.clear()
-            self.route_version = self.table.version
-        if name in self.known:
-            found = self.known[name]
-        else:
+        self.route = None
+        name = request.stream[:request.stream_length]
+        found = self.known.get(name, self)
+        if found is self:
             # Check the permission first. Otherwise clients without it could find out whether the stream exists.
-            found = self.permit(name)
+            found = None if self.permit is None else self.permit(name)
             if found is None:
                 found = self.table.routes.get(name)
             if len(name) <= MAX_INBOX:
                 self.known[name] = found
-        self.route = None
-        self.refusal = None
         if isinstance(found, StreamRoute):
             self.route = found
-        elif found is not None:
-            self.refusal = found
-        return self.route
+        return found
 
-    cdef int publish(self, Request* request, const uint8_t* p, const uint8_t* end, bytes failure) except -1:
-        """Publish a request, or answer it with an error. Returns 1 to stop before it."""
-        cdef StreamRoute route = self.find(request)
-        cdef uint8_t flags
-        cdef Delay delay
-        if route is None:
-            if self.refusal is not None:
-                self.denied += 1
-                return self.answer_error(request, ERROR_PERMISSION_DENIED, self.refusal)
-            return self.answer_error(request, ERROR_NOT_FOUND, b"no such stream")
-        if route.internal:
-            return self.answer_error(request, ERROR_PERMISSION_DENIED, b"only servers publish to this stream")
-        if request.partition < 0 or request.partition >= route.partitions:
-            return self.answer_error(request, ERROR_NOT_FOUND, b"no such partition")
-        flags = route.flags[request.partition] if route.flags != NULL else 0
-        if flags & ROUTE_READONLY:
-            return self.answer_error(request, ERROR_READONLY, b"the partition is readonly")
-        if route.check_offsets and request.policy == POLICY_NONE:
-            return self.answer_error(
-                request, ERROR_BAD_REQUEST, b"stream with concurrency control must have AckPolicy set"
-            )
-        if request.policy < POLICY_LEADER or request.policy > POLICY_NONE:
-            return self.answer_error(request, ERROR_BAD_REQUEST, b"unknown ack policy; it is LEADER, ALL or NONE")
-        if request.headers_size:
-            delay = find_delay(p, end, 5, 0)
-            if delay.delay:
-                retention = 0 if self.table.retentions is None else self.table.retentions[route.name]
-                refusal = refusal_of_delay(delay, route.name, retention)
-                if refusal is not None:
-                    return self.answer_error(request, ERROR_BAD_REQUEST, refusal)
-        if not self.upstream.is_open:
-            return self.answer_error(
-                request, ERROR_INTERNAL, self.upstream.closed_reason or b"the server has no connection to NATS",
-            )
-        if flags & ROUTE_WAITING:
-            if failure is not None:
-                return self.answer_error(request, ERROR_INTERNAL, failure)
-            self.waits_for = (route.name, <int> request.partition)
-            return 1
-        return self.encode(request, route, p, end)
+    cdef bytes check_delay(self, Request* request, StreamRoute route):
+        """Return why a delayed message would be removed before it is due, or None."""
+        cdef Delay delay = find_delay(request.start, request.end, 5, 0)
+        if not delay.delay or route is self.subject_route:
+            return None
+        retention = 0 if self.table.retentions is None else self.table.retentions[route.name]
+        return refusal_of_delay(delay, route.name, retention)
 
-    cdef int encode(self, Request* request, StreamRoute route, const uint8_t* p, const uint8_t* end) except -1:
-        """Append a PUB command with the request as a publish envelope, to the messages for NATS or to the copies.
-        Returns 1 to stop before it."""
-        cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
-        cdef bint direct
-        cdef size_t start, payload
-        cdef Bytes* b = &self.publishes
-        cdef const uint8_t* subject = <const uint8_t*> PyBytes_AS_STRING(route.subject)
-        cdef size_t subject_length = len(route.subject)
-        cdef size_t suffix = decimal_size(request.partition) + 1 if request.partition else 0
-        cdef size_t inbox_length, number_length = 0
-        cdef uint64_t number = 0
-        cdef bint waits = not self.silent and (request.policy == POLICY_LEADER or request.policy == POLICY_ALL)
-        cdef size_t full_subject = subject_length + suffix
-        cdef size_t length
-        cdef Field field
-        cdef PlainMessage plain
-        cdef Py_ssize_t block_size = 0
-        if self.stream is not route.name and not self.silent:
-            self.expect(route.name)
-        inbox_length = 0 if self.silent else len(self.reply)
-        if self.unacked is not None and waits:  # later ones may be refused, and are answered then
-            number = self.unacked.following()
-            number_length = decimal_size(number) + 1
-            inbox_length += number_length
-        length = (
+    cdef int measure(self, Request* request, StreamRoute route, Layout* layout) except -1:
+        """Choose the subject and the inbox of a message, and compute its size."""
+        layout.stream = self.number if route is self.sent else self.number_of(route)
+        layout.waits = not self.silent and request.policy != POLICY_NONE
+        layout.subject_length = len(route.subject) + (decimal_size(request.partition) + 1 if request.partition else 0)
+        if request.inbox_length or (self.unary and not layout.waits):
+            layout.inbox_length = request.inbox_length
+        else:  # a message without an ack needs an inbox too, because the leader may refuse it
+            layout.inbox_length = len(self.inbox) + 1 + decimal_size(layout.stream)
+            if layout.waits:
+                layout.inbox_length += 1 + decimal_size(self.unacked.following())
+        layout.size = (
             ENVELOPE_HEADER + number_size(<uint64_t> request.expected_offset) + field_size(request.key_length)
-            + field_size(request.value_length) + field_size(request.stream_length) + field_size(full_subject)
-            + request.headers_size + field_size(inbox_length) + field_size(request.correlation_length)
+            + field_size(request.value_length) + field_size(request.stream_length) + field_size(layout.subject_length)
+            + request.headers_size + field_size(layout.inbox_length) + field_size(request.correlation_length)
             + number_size(<uint64_t> request.policy) + numbered_size(&request.numbered)
         )
-        if route.plain is not None:
-            plain = PlainMessage(p, end, 5, request.value, request.value_length)
-            block_size = plain_block_size(&plain, PLAIN_MARK)
-            if block_size < 0:
-                return self.answer_error(request, ERROR_BAD_REQUEST, UNFIT_HEADER)
-        if max(length, block_size + request.value_length) > self.upstream.max_message:
-            if not self.limit_checked:
-                self.too_large = True
-                return 1
-            return self.answer_error(request, ERROR_INTERNAL, b"the message is larger than NATS max_payload")
-        direct = sink is not None and sink.path.is_open and self.goes_directly(sink, length)
-        if direct:
-            b = &self.table.copies.data
-            length += MARK_BYTES
-        if block_size:  # first, so that NATS has the copy of each message that is stored through it
-            put_plain(b, route.subject, route.plain.mark, &plain, block_size)
+        layout.plain = PlainMessage(request.start, request.end, 5, request.value, request.value_length)
+        layout.plain_block = 0 if route.marks is None else plain_block_size(&layout.plain, len(route.marks))
+        return 0
+
+    cdef Py_ssize_t number_of(self, StreamRoute route) except -1:
+        """Return the number of a stream in this call."""
+        cdef Name* grown
+        cdef size_t capacity
+        cdef object number = self.streams.get(route.name)
+        if number is not None:
+            self.routes[number] = route
+            return number
+        if self.count == self.capacity:
+            capacity = 8 * self.capacity if self.capacity else 1
+            grown = <Name*> realloc(self.names, capacity * sizeof(Name))
+            if grown == NULL:
+                raise MemoryError
+            self.names = grown
+            self.capacity = capacity
+        self.streams[route.name] = self.count
+        self.routes.append(route)
+        self.names[self.count].data = <const uint8_t*> PyBytes_AS_STRING(route.name)
+        self.names[self.count].length = len(route.name)
+        self.count += 1
+        return self.count - 1
+
+    cdef int send(self, Request* request, StreamRoute route, Layout* layout) except -1:
+        """Append a PUB command with the request as a publish envelope, to the messages for NATS or to the copies."""
+        cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
+        # `DirectPath` recognizes a message by its inbox, but an inbox of the client need not be unique.
+        cdef bint traceable = layout.waits and not request.inbox_length
+        cdef bint direct = (
+            sink is not None and sink.path.is_open and not request.inbox_length
+            and self.goes_directly(sink, layout.size)
+        )
+        cdef Bytes* b = &self.table.copies.data if direct else &self.publishes
+        cdef size_t length = layout.size + (MARK_BYTES if direct else 0)
+        cdef size_t start, payload
+        cdef bytes prefix = b""
+        if layout.plain_block:  # first, so that NATS has the copy of each message that is stored through it
+            put_plain(b, route.subject, route.marks, &layout.plain, layout.plain_block)
             if direct:
                 self.table.copies.added()
-        if bytes_reserve(b, length + full_subject + PUB_OVERHEAD + (len(route.plain.prefix) if block_size else 0)) < 0:
+            prefix = route.prefixes[0] if route.plain is None else route.plain.prefix
+        if bytes_reserve(b, length + len(prefix) + layout.subject_length + PUB_OVERHEAD) < 0:
             raise MemoryError
         put(b, b"PUB ", 4)
-        if block_size:
+        if route.plain is not None:
             route.plain.put_prefix(b, request.partition)
+        else:
+            put(b, PyBytes_AS_STRING(prefix), len(prefix))
         start = b.length
-        put(b, subject, subject_length)
-        if suffix:
+        put(b, PyBytes_AS_STRING(route.subject), len(route.subject))
+        if request.partition:
             put_byte(b, 46)
             put_decimal(b, <size_t> request.partition)
         put_byte(b, 32)
@@ -625,53 +439,48 @@ cdef class PublishCall(Intake):
         put_field(b, 2, request.key, request.key_length)
         put_field(b, 3, request.value, request.value_length)
         put_field(b, 5, request.stream, request.stream_length)
-        put_byte(b, (7 << 3) | 2)
-        put_varint(b, full_subject)
-        put(b, subject, subject_length)
-        if suffix:
-            put_byte(b, 46)
-            put_decimal(b, <size_t> request.partition)
-        while request.headers_size and p < end:
-            p = get_field(p, end, &field)
-            if field.number == 5 and field.wire == 2:
-                put_byte(b, (9 << 3) | 2)
-                put_varint(b, field.length)
-                put(b, field.data, field.length)
-        if inbox_length:
-            put_byte(b, (10 << 3) | 2)
-            put_varint(b, inbox_length)
-            put(b, PyBytes_AS_STRING(self.reply), inbox_length - number_length)
-            if number_length:
-                put_byte(b, 45)
-                put_decimal(b, <size_t> number)
+        put_field(b, 7, b.data + start, layout.subject_length)
+        put_request_headers(b, request)
+        self.put_inbox(b, request, layout)
         if sink is not None and not direct:
-            if waits:
-                sink.path.await_arrival(b.data + b.length - inbox_length, inbox_length, length)
+            if traceable:
+                sink.path.await_arrival(b.data + b.length - layout.inbox_length, layout.inbox_length, length)
             else:
                 sink.path.close()
         put_field(b, 11, request.correlation, request.correlation_length)
         put_number(b, 12, <uint64_t> request.policy)
         put_numbered(b, &request.numbered)
         put(b, b"\r\n", 2)
-        if waits:
-            self.sent = route
-            if self.unacked is None:
-                self.waits = True
-                self.partition = <int> request.partition
-                self.size = 0 if direct else length
-            else:
-                self.unacked.add(
-                    request.correlation, request.correlation_length, self.number, <int> request.partition,
-                    0 if direct else length,
-                )
+        if route.prefixes is not None:
+            repeat_command(b, start, route.prefixes[1:])
+        self.sent = route
+        self.number = layout.stream
+        if layout.waits:
+            self.unacked.add(
+                request.correlation, request.correlation_length, layout.stream, <int> request.partition,
+                0 if direct else length,
+            )
         if direct:
             self.table.copies.added()
             sink.ttl = TTL_NONE
             sink.header_size = 0
-            self.full = sink.add(b.data + start, full_subject, NULL, 0, b.data + payload, length, self.now)
-            if self.full and not self.first_only:
+            self.full = sink.add(b.data + start, layout.subject_length, NULL, 0, b.data + payload, length, self.now)
+            if self.full:
                 self.store()
         return 0
+
+    cdef void put_inbox(self, Bytes* b, Request* request, Layout* layout) noexcept:
+        if request.inbox_length or not layout.inbox_length:
+            put_field(b, 10, request.inbox, request.inbox_length)
+            return
+        put_byte(b, (10 << 3) | 2)
+        put_varint(b, layout.inbox_length)
+        put(b, PyBytes_AS_STRING(self.inbox), len(self.inbox))
+        put_byte(b, 45)
+        put_decimal(b, layout.stream)
+        if layout.waits:
+            put_byte(b, 45)
+            put_decimal(b, <size_t> self.unacked.following())
 
     cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:
         """Return whether a message of this size goes to the sink, whose path is open. If so, `store` has to follow."""
@@ -691,37 +500,88 @@ cdef class PublishCall(Intake):
             self.filled.append(sink)
         return True
 
-    cdef int answer_error(self, Request* request, int code, bytes text) except -1:
-        if self.put_error(request.correlation, request.correlation_length, code, text, NULL, 0) < 0:
-            raise MemoryError
+    cdef int flush(self) except -1:
+        """Pass on the messages of a batch of requests. Their acks may arrive before this returns."""
+        if self.meter is not None:
+            self.meter.end_batch()
+        self.store()
+        if self.publishes.length:
+            if self.table.copies is not None:
+                self.table.copies.send()
+            self.upstream.send(self.publishes.data, self.publishes.length)
+            bytes_clear(&self.publishes)
         return 0
 
-    cdef int put_error(
-        self, const uint8_t* correlation, size_t correlation_length, int code, const char* text,
-        const uint8_t* reason, size_t reason_length,
-    ) noexcept nogil:
-        """Answer with an error. Its message is `text` followed by `reason`."""
+    cdef int store(self) except -1:
+        """Have the messages appended that were added to sinks.
+
+        The messages of all calls in a turn share a batch. Only a unary call that comes first has its own, because an
+        answer during its read saves it a stream.
+        """
+        cdef Turn turn
+        cdef bint at_once
+        cdef PartitionSink sink
+        cdef list filled = self.filled
+        if filled is None:
+            return 0
+        self.filled = None
+        for sink in filled:
+            sink.path.admitted = False
+        self.table.copies.send_soon()
+        turn = self.table.copies.turn
+        at_once = self.full or not turn.is_open or (self.unary and not turn.stored)
+        self.full, turn.stored = False, turn.is_open
+        for sink in filled:
+            if at_once:
+                sink.owner.on_messages()
+            else:
+                turn.last[sink.owner.on_messages] = None
+        return 0
+
+    # -- answers
+
+    cdef int tell(self) except -1:
+        """There are responses to send."""
+        if (
+            not self.awaited and self.outlet is not None
+            and self.outlet.put_at_once(self.answers.data, self.answers.length)
+        ):
+            bytes_clear(&self.answers)
+        else:
+            self.owner.answered()
+        return 0
+
+    def take_answers(self) -> bytes:
+        """Return the publish responses since the last call, as gRPC messages."""
+        return bytes_take(&self.answers) if self.answers.length else b""
+
+    cdef int refuse(self, Request* request, int code, bytes text) except -1:
+        if self.meter is not None:
+            self.meter.paid = 0
+        self.put_error(request.correlation, request.correlation_length, code, text)
+        return NO_OBSTACLE
+
+    cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, int code, bytes text) except -1:
         cdef Bytes* b = &self.answers
-        cdef size_t text_length = strlen(text) + reason_length
-        cdef size_t detail = number_size(code) + field_size(text_length)
+        cdef const char* reason = reason_code(code, text, NULL, 0)
+        cdef size_t detail = number_size(code) + field_size(len(text)) + reason_code_size(reason)
         cdef size_t length = 2 + 1 + varint_size(detail) + detail + field_size(correlation_length)
         if bytes_reserve(b, GRPC_PREFIX + length) < 0:
-            return -1
+            raise MemoryError
         put_grpc_prefix(b, length)
         put(b, b"\x0a\x00", 2)  # an empty ack, which old clients need
         put_byte(b, (2 << 3) | 2)
         put_varint(b, detail)
         put_number(b, 1, code)
-        put_byte(b, (2 << 3) | 2)
-        put_varint(b, text_length)
-        put(b, <const uint8_t*> text, text_length - reason_length)
-        put(b, reason, reason_length)
+        put_field(b, 2, text, len(text))
+        put_reason_code(b, reason)
         put_field(b, 3, correlation, correlation_length)
+        self.failed = True
         return 0
 
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil:
         """Return whether an ack from `stream` counts for a message to the stream with this number."""
-        if self.count == 0:
+        if self.count == 0 or self.subject_route is not None:
             return True
         if number < self.count and length == self.names[number].length \
                 and memcmp(stream, self.names[number].data, length) == 0:
@@ -731,14 +591,21 @@ cdef class PublishCall(Intake):
             put(&self.other_name, stream, length)
         return False
 
-    cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) noexcept nogil:
-        """Handle a serialized Ack for a message to stream `number`. Returns 0, 1 if it does not count, -1 if it is
-        invalid, or -2 without memory."""
+    def deliver(self, bytes envelope) -> None:
+        """Handle what has arrived on the inbox that the request of a unary call has named."""
+        cdef const uint8_t* p = envelope
+        cdef const uint8_t* ack = envelope_payload(p, len(envelope), TYPE_ACK)
+        if ack == NULL or self.add_ack(ack, len(envelope) - (ack - p), 0, 0) == ACK_INVALID:
+            self.fail_each(b"what arrived on the ackInbox is not an ack", NULL, 0, 0)
+        self.tell()
+
+    cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil:
+        """Handle a serialized Ack for a message to stream `number`."""
         cdef const uint8_t* p = ack
         cdef const uint8_t* end = ack + length
         cdef const uint8_t* correlation = ack
         cdef const uint8_t* stream = ack
-        cdef const uint8_t* reason = NULL
+        cdef const uint8_t* reason = ack
         cdef size_t correlation_length = 0, stream_length = 0, reason_length = 0, size
         cdef uint64_t error = ACK_OK
         cdef Field field
@@ -746,11 +613,11 @@ cdef class PublishCall(Intake):
         while p < end:
             p = get_field(p, end, &field)
             if p == NULL:
-                return -1
+                return ACK_INVALID
             if field.wire == 2 and (1 <= field.number <= 3 or 5 <= field.number <= 6 or field.number == REASON_FIELD):
                 # The client gets this ack unchanged, and must be able to decode it.
                 if not is_utf8(field.data, field.length):
-                    return -1
+                    return ACK_INVALID
                 if field.number == 1:
                     stream = field.data
                     stream_length = field.length
@@ -763,53 +630,38 @@ cdef class PublishCall(Intake):
             elif field.number == 10 and field.wire == 0:
                 error = field.value
         if not self.counts(number, stream, stream_length):
-            return 1
+            return ACK_IGNORED
         if self.sent is not None and number == self.number:
             self.sent.acked = True
-        if self.unacked is None:
-            self.waits = False
-        elif message != NO_NUMBER and not self.unacked.take(message) and message < self.given_up:
-            return 1
-        if self.first_only:
-            if self.answers.length == 0:
-                if bytes_reserve(b, length + 1) < 0:
-                    return -2
-                self.negative = error != ACK_OK
-                put_byte(b, 1)  # an empty ack is also valid
-                put(b, ack, length)
-            return 0
-        if error != ACK_OK:
-            return -2 if self.put_refusal(
-                correlation, correlation_length, error, reason, reason_length,
-            ) < 0 else 0
+        if message != NO_NUMBER and not self.unacked.take(message) and (self.unary or message < self.given_up):
+            return ACK_IGNORED
+        if error != ACK_OK and self.subject_route is None:
+            self.put_negative(correlation, correlation_length, error, reason, reason_length)
+            return ACK_ANSWERED
+        if self.unary:
+            correlation_length = 0  # it is only in the ack
         size = 1 + varint_size(length) + length + field_size(correlation_length)
         if bytes_reserve(b, GRPC_PREFIX + size) < 0:
-            return -2
+            return out_of_memory()
         put_grpc_prefix(b, size)
         put_byte(b, (1 << 3) | 2)
         put_varint(b, length)
         put(b, ack, length)
         put_field(b, 3, correlation, correlation_length)
-        return 0
+        return ACK_ANSWERED
 
-    cdef int put_refusal(
+    cdef int put_negative(
         self, const uint8_t* correlation, size_t length, uint64_t error, const uint8_t* reason, size_t reason_length,
-    ) noexcept nogil:
+    ) except -1 with gil:
         cdef const char* text = NULL
         cdef int code = refusal_of(error, reason, &reason_length, &text)
-        return self.put_error(correlation, length, code, text, reason, reason_length)
+        return self.put_error(correlation, length, code, <bytes> text + reason[:reason_length])
 
-    def sent_by_others(self, bytes subject, size_t size) -> None:
-        """Wait for the ack of the only message, which was published elsewhere."""
-        self.subject = subject
-        self.size = size
-        self.waits = True
+    # -- messages whose acks will not come
 
     def lose(self, str reason) -> None:
         """No more acks will come. Answer each message that waits for one with an error, and call the owner."""
-        if self.unacked is None:
-            self.fail(reason, False)
-        elif self.unacked.waiting:
+        if self.unacked.waiting:
             self.fail_each(reason.encode(), NULL, 0, 0)
             self.given_up = self.unacked.following()
             self.tell()
@@ -819,8 +671,6 @@ cdef class PublishCall(Intake):
         cdef uint64_t number
         cdef SentMessage* message
         cdef size_t count = 0
-        if self.unacked is None:
-            return self.waits and self.size > limit
         for number in range(self.unacked.first, self.unacked.following()):
             message = self.unacked.find(number)
             count += message != NULL and message.size > limit
@@ -828,56 +678,32 @@ cdef class PublishCall(Intake):
 
     cdef int refuse_larger(self, size_t limit, str reason, str behind) except -1:
         """NATS refuses messages larger than this. `behind` is the answer to later messages, or None."""
-        cdef uint64_t last
-        if self.unacked is None:
-            if self.size > limit:
-                self.fail(reason, True)
-        elif self.unacked.waiting:
-            last = self.fail_each(reason.encode(), NULL, limit + 1, 0)
-            if last:
-                if behind is not None:
-                    self.fail_each(behind.encode(), NULL, 1, last)
-                self.tell()
+        cdef uint64_t last = self.fail_each(reason.encode(), NULL, limit + 1, 0)
+        if last:
+            if behind is not None:
+                self.fail_each(behind.encode(), NULL, 1, last)
+            self.tell()
         return 0
 
     cdef int refuse_subject(self, bytes subject, str reason, str doubt, set concerned) except -1:
         """NATS refuses messages to this subject. Adds the routes with this subject to `concerned`."""
         cdef StreamRoute route
-        cdef size_t number
         cdef Place place
         cdef bint failed = False
-        if self.unacked is None:
-            if self.subject is not None:
-                if self.subject == subject:
-                    self.fail(reason + doubt, True)
-            elif self.waits and self.size and self.sent.partition_of(subject) == self.partition:
-                concerned.add(self.sent)
-                self.fail(reason + doubt if self.sent.acked else reason, True)
-            return 0
         if not self.unacked.waiting:
             return 0
-        for name, number in self.streams.items():
-            route = self.table.routes.get(name)
-            if route is None:
-                continue
+        for number, used in enumerate(self.routes):
+            route = self.table.routes.get(used.name, used)
             place.partition = route.partition_of(subject)
             place.stream = number
             if place.partition >= 0:
                 concerned.add(route)
-                text = reason + doubt if route.acked else reason
+                # If NATS refuses a plain copy, it may still deliver the envelope.
+                text = reason + doubt if route.acked or route.marks is not None else reason
                 if self.fail_each(text.encode(), &place, 1, 0):
                     failed = True
         if failed:
             self.tell()
-        return 0
-
-    cdef int fail(self, str reason, bint refused) except -1:
-        """The only message gets no ack."""
-        if self.waits:
-            self.waits = False
-            self.failure = reason
-            self.refused = refused
-            self.owner.answered()
         return 0
 
     cdef uint64_t fail_each(self, bytes text, Place* place, size_t least, uint64_t since) except? 0:
@@ -891,10 +717,7 @@ cdef class PublishCall(Intake):
                 continue
             if place != NULL and (message.stream != place.stream or message.partition != place.partition):
                 continue
-            if self.put_error(
-                self.unacked.correlation(message), message.length, ERROR_INTERNAL, text, NULL, 0,
-            ) < 0:
-                raise MemoryError
+            self.put_error(self.unacked.correlation(message), message.length, ERROR_INTERNAL, text)
             self.unacked.take(number)
             last = number + 1
         self.given_up = max(self.given_up, last)
@@ -904,42 +727,18 @@ cdef class PublishCall(Intake):
         """Do not wait for acks of earlier messages. If they come, the client still gets them."""
         self.unacked.forget()
 
-    def take_publishes(self) -> bytes:
-        """Return the messages since the last call, as NATS protocol bytes. Write them at once."""
-        if not self.publishes.length:
-            return b""
-        self.send_copies()
-        return bytes_take(&self.publishes)
 
-    def take_answers(self) -> bytes:
-        """Return the publish responses since the last call, as gRPC messages."""
-        return bytes_take(&self.answers) if self.answers.length else b""
-
-    def first_response(self):
-        """Return the ack of a call with `first_only` as a gRPC message with a PublishResponse. None without an ack, or
-        if it is negative: unary calls return a status then."""
-        cdef Bytes response
-        cdef size_t length = self.answers.length - 1 if self.answers.length else 0
-        cdef size_t size = 1 + varint_size(length) + length
-        cdef Bytes* b = &response
-        if self.answers.length == 0 or self.negative:
-            return None
-        bytes_init(b)
-        if bytes_reserve(b, GRPC_PREFIX + size) < 0:
+cdef int repeat_command(Bytes* b, size_t start, list prefixes) except -1:
+    """Repeat the last PUB command, whose subject begins at `start`, with each of these prefixes before the subject."""
+    cdef size_t length = b.length - start
+    cdef bytes prefix
+    for prefix in prefixes:
+        if bytes_reserve(b, 4 + len(prefix) + length) < 0:
             raise MemoryError
-        put_grpc_prefix(b, size)
-        put_byte(b, (1 << 3) | 2)
-        put_varint(b, length)
-        put(b, self.answers.data + 1, length)
-        taken = bytes_take(b)
-        bytes_free(b)
-        return taken
-
-    def take_first_ack(self):
-        """Return the serialized Ack of a call with `first_only`, or None."""
-        if self.answers.length == 0:
-            return None
-        return bytes_take(&self.answers)[1:]
+        put(b, b"PUB ", 4)
+        put(b, PyBytes_AS_STRING(prefix), len(prefix))
+        put(b, b.data + start, length)
+    return 0
 
 
 cdef inline size_t decimal_size(uint64_t value) noexcept nogil:
@@ -953,248 +752,3 @@ cdef inline size_t decimal_size(uint64_t value) noexcept nogil:
 cdef inline void put_grpc_prefix(Bytes* b, size_t length) noexcept nogil:
     grpc_prefix_write(b.data + b.length, <uint32_t> length)
     b.length += GRPC_PREFIX
-
-
-cdef class AckRouter(Sink):
-    """Gives acks from NATS to the publish calls that wait for them.
-
-    All inboxes of a server are `<prefix>.<slot>.<generation>`, some with an additional `-<number>`. So one wildcard
-    subscription is enough for all calls. When a slot is reused, the generation changes, so late acks do not reach
-    another call. The router is the owner of its sink.
-    """
-
-    cdef bytes prefix
-    cdef readonly bytes inboxes            # the common prefix
-    cdef list calls
-    cdef list free_slots
-    cdef PyObject** slots
-    cdef PyObject** waiting
-    cdef size_t capacity
-    cdef size_t waiting_count
-    cdef uint64_t generation
-    cdef readonly uint64_t acks_received
-    cdef readonly uint64_t acks_late       # their call has ended
-    cdef readonly uint64_t acks_malformed  # not an ack envelope
-
-    def __init__(self, bytes prefix):
-        self.owner = self
-        self.prefix = prefix
-        self.inboxes = prefix + b"."
-        self.calls = []
-        self.free_slots = []
-
-    def __dealloc__(self):
-        free(self.slots)
-        free(self.waiting)
-
-    def open(self, owner, RouteTable table, Outgoing upstream, bint first_only=False) -> PublishCall:
-        """Return a new call with its own inbox. `close` must follow."""
-        cdef uint64_t slot
-        cdef PublishCall call
-        cdef size_t capacity
-        cdef PyObject** grown
-        slot = self.free_slots.pop() if self.free_slots else len(self.calls)
-        if slot >= self.capacity:
-            capacity = self.capacity * 2 if self.capacity else 64
-            grown = <PyObject**> realloc(self.slots, capacity * sizeof(PyObject*))
-            if grown == NULL:
-                raise MemoryError
-            self.slots = grown
-            grown = <PyObject**> realloc(self.waiting, capacity * sizeof(PyObject*))
-            if grown == NULL:
-                raise MemoryError
-            self.waiting = grown
-            for i in range(self.capacity, capacity):
-                self.slots[i] = NULL
-            self.capacity = capacity
-        self.generation += 1
-        inbox = b"%s.%d.%d" % (self.prefix, slot, self.generation)
-        call = PublishCall(owner, table, inbox, slot, self.generation, upstream, first_only)
-        if slot == <uint64_t> len(self.calls):
-            self.calls.append(call)
-        else:
-            self.calls[slot] = call
-        self.slots[slot] = <PyObject*> call
-        return call
-
-    def close(self, PublishCall call) -> None:
-        """End a call. Later acks for it are counted and ignored."""
-        cdef size_t i, kept = 0
-        assert self.calls[call.slot] is call, f"slot {call.slot} belongs to another call"
-        for i in range(self.waiting_count):
-            if self.waiting[i] != <PyObject*> call:
-                self.waiting[kept] = self.waiting[i]
-                kept += 1
-        self.waiting_count = kept
-        call.waits = False
-        self.slots[call.slot] = NULL
-        self.calls[call.slot] = None
-        self.free_slots.append(call.slot)
-
-    def __len__(self):
-        return len(self.calls) - len(self.free_slots)
-
-    def lose(self, str reason) -> None:
-        """The connection for acks was lost, so no waiting message will get one."""
-        for call in [call for call in self.calls if call is not None]:
-            call.lose(reason)
-
-    def refuse_larger(self, size_t limit, str reason, str doubt, str behind) -> None:
-        """NATS has refused a message larger than this, and has ignored everything after it.
-
-        Answers the larger messages that wait for an ack. If there is one, `behind` is the answer to the later messages
-        of its call. If there are several, NATS may have accepted some, so their answers end with `doubt`.
-        """
-        cdef PublishCall call
-        cdef list calls = [call for call in self.calls if call is not None]
-        cdef size_t count = 0
-        for call in calls:
-            count += call.larger(limit)
-        if count:
-            for call in calls:
-                if count == 1:
-                    call.refuse_larger(limit, reason, behind)
-                else:
-                    call.refuse_larger(limit, reason + doubt, None)
-
-    def refuse_subject(self, bytes subject, str reason, str doubt) -> None:
-        """NATS has refused messages to a subject. Answer those that wait for an ack. If others were acked since the
-        last refusal, NATS may have accepted some, so the answers end with `doubt`."""
-        cdef PublishCall call
-        cdef StreamRoute route
-        cdef set concerned = set()
-        for call in [call for call in self.calls if call is not None]:
-            call.refuse_subject(subject, reason, doubt, concerned)
-        for route in concerned:
-            route.acked = False
-
-    cpdef on_messages(self):
-        """Call the owners of the calls that got acks since the last time."""
-        cdef list calls
-        cdef size_t i
-        cdef PublishCall call
-        if not self.waiting_count:
-            return
-        calls = []
-        for i in range(self.waiting_count):
-            calls.append(<PublishCall> self.waiting[i])
-        self.waiting_count = 0
-        for call in calls:
-            call.touched = False
-        for call in calls:
-            if self.slots[call.slot] == <PyObject*> call:  # otherwise an earlier callback has ended it
-                call.tell()
-
-    cdef int add(
-        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
-        const uint8_t* payload, size_t payload_length, int64_t now,
-    ) except -1 nogil:
-        cdef uint64_t slot = 0, generation = 0, number = 0, message = 0
-        cdef const uint8_t* ack
-        cdef PyObject* call
-        cdef int status
-        self.acks_received += 1
-        ack = envelope_payload(payload, payload_length, TYPE_ACK)
-        if ack == NULL or parse_inbox(subject, subject_length, &slot, &generation, &number, &message) < 0:
-            self.acks_malformed += 1
-            return 0
-        if slot >= self.capacity or self.slots[slot] == NULL or \
-                (<PublishCall> self.slots[slot]).generation != generation:
-            self.acks_late += 1
-            return 0
-        call = self.slots[slot]
-        status = (<PublishCall> call).add_ack(ack, payload_length - (ack - payload), number, message)
-        if status == -2:
-            return out_of_memory()
-        if status == -1:
-            self.acks_malformed += 1
-            return 0
-        if status == 1:
-            return 0
-        if not (<PublishCall> call).touched:
-            (<PublishCall> call).touched = True
-            self.waiting[self.waiting_count] = call
-            self.waiting_count += 1
-        return 0
-
-
-cdef int refusal_of(uint64_t error, const uint8_t* reason, size_t* length, const char** text) noexcept nogil:
-    """Return the PublishAsyncError code of a negative ack, and set `text` to its message.
-
-    `reason` is the text that the leader has written into the ack. It follows `text`, unless `length` becomes 0. There
-    are few codes, so the texts distinguish the causes: those in native/wire_partition.pxi for invalid messages, and
-    those in leading.py for a readonly partition.
-    """
-    if error == ACK_INCORRECT_OFFSET:
-        text[0] = "incorrect expected offset"
-        length[0] = 0
-        return ERROR_INCORRECT_OFFSET
-    if error == ACK_TOO_LARGE:
-        text[0] = "the message is larger than clustering.replication.max.bytes allows"
-        length[0] = 0
-        return ERROR_BAD_REQUEST
-    if error == ACK_ENCRYPTION:
-        text[0] = "the value could not be encrypted"
-        length[0] = 0
-        return ERROR_ENCRYPTION
-    if length[0] == 0:
-        text[0] = "the partition leader could not store the message"
-        return ERROR_UNKNOWN
-    text[0] = ""
-    if begins(reason, length[0], "the partition is readonly"):
-        return ERROR_READONLY
-    if begins(reason, length[0], "the message has ") or begins(reason, length[0], "the header ") \
-            or begins(reason, length[0], "the subject "):
-        return ERROR_BAD_REQUEST
-    text[0] = "the partition leader could not store the message: "
-    return ERROR_UNKNOWN  # a temporary error, such as a full disk: clients try again
-
-
-cdef inline bint begins(const uint8_t* data, size_t length, const char* words) noexcept nogil:
-    return length >= strlen(words) and memcmp(data, words, strlen(words)) == 0
-
-
-def explain_refusal(uint64_t error, bytes reason) -> tuple[int, str]:
-    """Return the PublishAsyncError code and the message of a negative ack."""
-    cdef const char* text = NULL
-    cdef size_t length = len(reason)
-    cdef int code = refusal_of(error, <const uint8_t*> PyBytes_AS_STRING(reason), &length, &text)
-    return code, (<bytes> text + reason[:length]).decode(errors="replace")
-
-
-cdef int parse_inbox(
-    const uint8_t* p, size_t length, uint64_t* slot, uint64_t* generation, uint64_t* number, uint64_t* message
-) noexcept nogil:
-    """Parse the last two tokens of an inbox, and the numbers after them, or 0. Returns -1 if they are invalid."""
-    cdef size_t second, first
-    cdef int last = cut_number(p, &length, message)
-    cdef int before = cut_number(p, &length, number) if last == 1 else 0
-    if last < 0 or before < 0:
-        return -1
-    if before == 0:  # the only token
-        number[0] = message[0] if last else 0
-        message[0] = NO_NUMBER
-    second = length
-    while second > 0 and p[second - 1] != 46:
-        second -= 1
-    if second < 2:
-        return -1
-    first = second - 1
-    while first > 0 and p[first - 1] != 46:
-        first -= 1
-    if get_decimal(p + first, second - 1 - first, slot) < 0:
-        return -1
-    return get_decimal(p + second, length - second, generation)
-
-
-cdef int cut_number(const uint8_t* p, size_t* length, uint64_t* number) noexcept nogil:
-    """Remove `-<number>` from the end. Returns 1, 0 if there is none, or -1 if it is too long."""
-    cdef size_t start = length[0]
-    while start > 0 and 48 <= p[start - 1] <= 57:
-        start -= 1
-    if start == 0 or p[start - 1] != 45:
-        return 0
-    if get_decimal(p + start, length[0] - start, number) < 0:
-        return -1
-    length[0] = start - 1
-    return 1

@@ -1,54 +1,113 @@
-# Measures publish requests for quotas (broker/quotas/publishing.py). Included by _wire.pyx.
+# The arithmetic of quotas, and their step in the publish pipeline. Included by _wire.pyx. broker/quotas/buckets.py
+# explains the buckets, and has everything that waits. Times are seconds on the clock of that module.
+
+cdef enum:
+    MAX_QUOTAS = 3  # of one call
+
+# For how long unused quota counts.
+cdef double BURST = 1.0
+BURST_SECONDS = BURST
 
 
-def measure_request(bytes data):
-    """Return the name of the stream in a serialized PublishRequest, or None if it is invalid."""
-    cdef Request request
-    cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
-    if decode_request(p, p + len(data), &request) < 0:
-        return None
-    return PyBytes_FromStringAndSize(<char*> request.stream, request.stream_length)
+@cython.final
+cdef class Bucket:
+    """The quota of one client or stream is spent until `spent_until`. `waiting` calls wait for their turn."""
+
+    cdef readonly double spent_until
+    cdef public int waiting
 
 
-def measure_requests(frames, size_t most_bytes, size_t most_messages) -> tuple:
-    """Measure the first gRPC messages with publish requests: one at least, and more within both limits.
+cdef class Buckets:
+    """A rate per second that holds for each of many owners.
 
-    Stops before a message that is cut off or no PublishRequest. Returns where they end, their number, the sizes of the
-    requests by stream, and the correlation id of the first one.
+    Attributes:
+        counts_messages: whether the rate is one of messages, and not of bytes.
+        of_streams: whether the owners are streams, and not clients.
+        slice: how much a call may take when it has its turn.
     """
-    cdef Py_buffer view
-    PyObject_GetBuffer(frames, &view, PyBUF_SIMPLE)
-    try:
-        return measure(<const uint8_t*> view.buf, view.len, most_bytes, most_messages)
-    finally:
-        PyBuffer_Release(&view)
+
+    cdef readonly int64_t rate
+    cdef public int64_t slice
+    cdef readonly bint counts_messages
+    cdef readonly bint of_streams
+    cdef readonly dict buckets
+
+    def __init__(self, int64_t rate, bint counts_messages, bint of_streams):
+        self.rate = rate
+        self.counts_messages = counts_messages
+        self.of_streams = of_streams
+        self.buckets = {}
+
+    cpdef double available_at(self, str owner, double now) except? -2:
+        """Return how much an owner has left. Below 0, calls have to wait."""
+        cdef Bucket bucket = self.buckets.get(owner)
+        if bucket is None:
+            return self.rate * BURST
+        return -1 if bucket.waiting else min(now - bucket.spent_until, BURST) * self.rate
+
+    cpdef int charge_at(self, str owner, int64_t amount, double now) except -1:
+        """Count what a call has taken."""
+        cdef Bucket bucket = self.buckets.get(owner)
+        if bucket is None:
+            bucket = self.buckets[owner] = Bucket()
+            bucket.spent_until = now - BURST
+        bucket.spent_until = max(bucket.spent_until, now - BURST) + <double> amount / self.rate
+        return 0
 
 
-cdef tuple measure(const uint8_t* data, size_t size, size_t most_bytes, size_t most_messages):
-    cdef const uint8_t* p
-    cdef size_t end = 0, count = 0, length
-    cdef size_t run = 0  # bytes of the last requests, which are all for `stream`
-    cdef Request request
-    cdef dict sizes = {}
-    cdef bytes stream = None, first = b""
-    while count < most_messages and size - end >= GRPC_PREFIX:
-        p = data + end
-        length = message_length(p)
-        if p[0] != 0 or size - end - GRPC_PREFIX < length or (count and end + GRPC_PREFIX + length > most_bytes):
-            break
-        if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request) < 0:
-            break
-        if not count:
-            first = PyBytes_FromStringAndSize(<char*> request.correlation, request.correlation_length)
-        if not count or request.stream_length != <size_t> len(stream) \
-                or memcmp(request.stream, PyBytes_AS_STRING(stream), request.stream_length) != 0:
-            if count:
-                sizes[stream] = sizes.get(stream, 0) + run
-            stream = PyBytes_FromStringAndSize(<char*> request.stream, request.stream_length)
-            run = 0
-        run += length
-        end += GRPC_PREFIX + length
-        count += 1
-    if count:
-        sizes[stream] = sizes.get(stream, 0) + run
-    return end, count, sizes, first
+@cython.final
+cdef class Meter:
+    """Charges the messages of one publish call to the quotas of its client and of their streams.
+
+    If a quota is spent, `due` is that quota, the owner and the amount. The task of the call waits for its turn, takes
+    the amount, and calls `note_paid`. The rest of the batch may then take a slice without waiting for other calls, so
+    that a task is not woken for each message.
+    """
+
+    cdef tuple quotas
+    cdef str client
+    cdef object clock
+    cdef double now  # of the current batch, if `timed`
+    cdef bint timed
+    cdef unsigned paid  # a bit for each quota from which the next message has been taken
+    cdef int64_t allowance[MAX_QUOTAS]
+    cdef readonly tuple due
+
+    def __init__(self, tuple quotas not None, str client not None, clock):
+        assert len(quotas) <= MAX_QUOTAS
+        self.quotas = quotas
+        self.client = client
+        self.clock = clock
+
+    def note_paid(self) -> None:
+        """What was `due` has been taken."""
+        self.paid |= 1 << self.quotas.index(self.due[0])
+
+    cdef bint charge(self, str stream, int64_t size) except -1:
+        """Take a message from all quotas. Returns False, and takes nothing, if one of them is spent."""
+        cdef Buckets quota
+        cdef int64_t amount
+        cdef str owner
+        cdef Py_ssize_t i
+        if not self.timed:
+            self.now, self.timed = self.clock(), True
+        for i in range(len(self.quotas)):
+            quota = self.quotas[i]
+            owner, amount = stream if quota.of_streams else self.client, 1 if quota.counts_messages else size
+            if not self.paid >> i & 1 and self.allowance[i] < amount and quota.available_at(owner, self.now) < 0:
+                self.due = (quota, owner, amount)
+                return False
+        for i in range(len(self.quotas)):
+            quota = self.quotas[i]
+            owner, amount = stream if quota.of_streams else self.client, 1 if quota.counts_messages else size
+            if self.paid >> i & 1:
+                self.allowance[i] = quota.slice
+            else:
+                quota.charge_at(owner, amount, self.now)
+            self.allowance[i] -= amount
+        self.paid = 0
+        return True
+
+    cdef void end_batch(self) noexcept:
+        self.timed = False
+        memset(self.allowance, 0, sizeof(self.allowance))

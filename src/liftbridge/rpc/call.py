@@ -35,9 +35,10 @@ _OK = Status(StatusCode.OK)
 _GENERATED = "_grpc"  # the suffix of purerpc's generated modules
 _RAW_REQUESTS = "_liftbridge_raw_requests"
 _BEGIN = "_liftbridge_begin"
-# Checks every call before its handler runs. It gets the context, the request (None for a stream of requests),
-# and a function that ends the call with a status. It returns a function to call after the end, or raises
-# RpcFailedError or Undecided.
+# Checks every call before its handler runs. It gets the context, the request, and a function that ends the
+# call with a status. It returns a function to call after the end, or raises RpcFailedError or Undecided. For
+# a stream of requests and for an inline call, the request is None, and the handler has to check what it
+# contains.
 Guard = Callable[[CallContext, "Message | None", Callable[[Status], None]], "Callable[[], None] | None"]
 _STREAMED_REQUESTS = frozenset({Cardinality.STREAM_UNARY, Cardinality.STREAM_STREAM})
 _STREAMED_RESPONSES = frozenset({Cardinality.UNARY_STREAM, Cardinality.STREAM_STREAM})
@@ -73,7 +74,7 @@ class Method:
     """One method of a servicer, prepared for calls.
 
     Attributes:
-        streamless: whether a call may begin without a stream. A guard needs one.
+        streamless: whether a call may begin without a stream.
     """
 
     __slots__ = (
@@ -101,7 +102,7 @@ class Method:
         self._name = name
         self._begin = begin
         self._guard = guard
-        self.streamless = begin is not None and guard is None
+        self.streamless = begin is not None
         self._function = function
         self._request_type: type[Message] = signature.request_type
         self._streamed_request = signature.cardinality in _STREAMED_REQUESTS
@@ -140,53 +141,38 @@ class Method:
         data = stream.only_message(stream.max_message)
         if data is None or stream.finished or stream.final_status is not None:
             return False
-        timeout = stream.head.timeout
-        if timeout is not None and timeout <= 0:
-            return False
-        assert self._begin is not None, f"{self._name} needs a task"
         call = stream.pending = InlineCall(self, stream.connection, stream.id, stream.head, stream)
-        try:
-            if self._guard is not None:
-                message = self._decode(data)
-                self._admit(stream, stream.connection.context_of(stream), message)
-            taken = self._begin(data, call)
-        except Undecided:
-            taken = False  # a task can wait
-        except Exception as error:
-            call.fail(error)
-            return True
-        if not taken:
+        if not self._offer(data, call):
             stream.pending = None
             return False
         stream.release()
-        call.wait()
         return True
 
     def begin_whole(self, connection: "Connection", stream_id: int, head: RequestHead, data: bytes) -> bool:
-        """Do as `begin` does, for a call of a `streamless` method that has no stream yet."""
+        """Do as `begin` does, for a call that has no stream yet."""
+        return self._offer(data, InlineCall(self, connection, stream_id, head, None))
+
+    def _offer(self, data: bytes, call: InlineCall) -> bool:
         assert self._begin is not None, f"{self._name} needs a task"
-        if head.timeout is not None and head.timeout <= 0:
+        if call.timeout is not None and call.timeout <= 0:
             return False
-        call = InlineCall(self, connection, stream_id, head, None)
         try:
+            if self._guard is not None:
+                self._guard(call.context, None, call.abort)
             if not self._begin(data, call):
                 return False
+        except Undecided:
+            return False  # a task can wait
         except Exception as error:
             call.fail(error)
-        if not call.ended:
-            call.wait()
+        call.wait()
         return True
 
-    def _admit(self, stream: Stream, context: CallContext, message: "Message | None") -> None:
-        """Ask the guard until it has decided."""
-        if self._guard is not None and not stream.admitted:
-            stream.over = self._guard(context, message, stream.abort)
-            stream.admitted = True
-
     async def _wait_admitted(self, stream: Stream, context: CallContext, message: "Message | None") -> None:
-        while True:
+        """Ask the guard until it has decided."""
+        while self._guard is not None:
             try:
-                self._admit(stream, context, message)
+                stream.over = self._guard(context, message, stream.abort)
             except Undecided as undecided:
                 wait = undecided.wait
             else:

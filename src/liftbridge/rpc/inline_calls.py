@@ -4,7 +4,8 @@ call with a callback.
 A task costs two passes of Trio's event loop and a cancel scope. For a publish, which only waits for its ack,
 that is most of the cost. So a method may have a second function (`inline`) beside its handler. It is called
 first if the whole request arrived in one read. It takes the call, or declines before anything has happened.
-Then the handler serves the call in a task as usual. It declines everything except the common case.
+Then the handler serves the call in a task as usual. It declines only if it would have to wait for something
+else than its answer.
 
 A task would notice some events by being cancelled: its deadline (`Deadlines`), a reset by the client, the end
 of the server or of the connection. An inline call gets one call of `on_end` instead.
@@ -46,7 +47,18 @@ class InlineCall:
     end of the call. `on_late`, if set, returns the text for a caller whose deadline has passed.
     """
 
-    __slots__ = ("_connection", "_head", "_id", "_method", "_stream", "ended", "on_end", "on_late", "timeout")
+    __slots__ = (
+        "_connection",
+        "_context",
+        "_head",
+        "_id",
+        "_method",
+        "_stream",
+        "ended",
+        "on_end",
+        "on_late",
+        "timeout",
+    )
 
     def __init__(
         self, method: Method, connection: Connection, stream_id: int, head: RequestHead, stream: Stream | None
@@ -56,6 +68,7 @@ class InlineCall:
         self._id = stream_id
         self._head = head
         self._stream = stream
+        self._context: CallContext | None = None
         self.timeout = head.timeout
         self.on_end: Callable[[], None] | None = None
         self.on_late: Callable[[], str] | None = None
@@ -64,7 +77,9 @@ class InlineCall:
     @property
     def context(self) -> CallContext:
         """Who calls, without the deadline."""
-        return self._connection.caller_of(self._head)
+        if self._context is None:
+            self._context = self._connection.caller_of(self._head)
+        return self._context
 
     def _own_stream(self) -> Stream:
         if self._stream is None:
@@ -95,9 +110,13 @@ class InlineCall:
         send = partial(stream.respond, frame)
         self._connection.start_task(stream, partial(self._method.supervise, stream, context, send))
 
-    def fail(self, error: Exception) -> None:
-        """End with the status of an RpcFailedError, or as an unexpected error. No effect after the end."""
+    def fail(self, error: Exception, *, not_run: bool = False) -> None:
+        """End with the status of an RpcFailedError, or as an unexpected error. No effect after the end.
+
+        With `not_run`, the client learns that the call has had no effect.
+        """
         if not self.ended:
+            self._own_stream().rest_not_run = not_run
             self.abort(status_of(error) or self._method.defect(error, self._connection.peer))
 
     def expire(self) -> None:
@@ -128,8 +147,6 @@ class InlineCall:
         stream = self._stream
         if stream is not None:
             stream.pending = None
-            if stream.over is not None:
-                stream.over()
         if self.on_end is not None:
             self.on_end()
             self.on_end = None

@@ -3,10 +3,7 @@
 import pytest
 import trio
 
-from liftbridge._wire import measure_request, measure_requests
 from liftbridge.broker.quotas.buckets import RECENT_SECONDS, Quota
-from liftbridge.grpc_messages import message_frame
-from liftbridge.proto.api_pb2 import PublishRequest
 
 
 async def test_unused_quota_counts_for_one_second(autojump_clock):
@@ -53,19 +50,5 @@ async def test_idle_owners_are_forgotten_but_not_their_debts(autojump_clock):
     quota.charge("bob", 100)
     await trio.sleep(RECENT_SECONDS)
     quota.forget_idle()
-    assert len(quota) == 1
+    assert list(quota.buckets) == ["bob"]
     assert not quota.take_at_once("bob", 1)
-
-
-def test_requests_are_measured_within_limits():
-    requests = [PublishRequest(stream=name, correlationId="c", value=b"x" * 10) for name in "aaba"]
-    size = requests[0].ByteSize()
-    frames = [message_frame(each.SerializeToString()) for each in requests]
-    batch, one = b"".join(frames), len(frames[0])
-    assert measure_requests(batch, 1000, 1000) == (4 * one, 4, {b"a": 3 * size, b"b": size}, b"c")
-    assert measure_requests(batch, 3 * one - 1, 1000)[:2] == (2 * one, 2)
-    assert measure_requests(batch, 1, 1000)[:2] == measure_requests(batch, 1000, 1)[:2] == (one, 1)
-    assert measure_requests(batch[:-1], 1000, 1000)[1] == 3
-    assert measure_requests(message_frame(b"\xff") + batch, 1000, 1000)[:2] == (0, 0)
-    assert measure_request(requests[2].SerializeToString()) == b"b"
-    assert measure_request(b"\xff") is None

@@ -53,7 +53,7 @@ def run(data: bytes) -> None:
     table = RouteTable()
     table.put(StreamRoute(b"s", b"s", 1, False))
     told: set[int] = set()
-    calls = [router.open(Caller(n, told), table, upstream(1 << 20), first_only=n == 1) for n in range(3)]
+    calls = [router.open(Caller(n, told), table, upstream(1 << 20)) for n in range(3)]
     calls[0].feed(frame(b"\x1a\1s") * 3)
     router.close(calls[2])
     received, others, given, waiting = 0, 0, {n: [] for n in range(3)}, {0, 1, 2}
@@ -69,7 +69,7 @@ def run(data: bytes) -> None:
         )
         wanted = (int(numbers[1]), int(numbers[2])) if numbers else None
         if ack is not None and wanted in ((0, 1), (1, 2)):
-            # Call 0 has published to the stream `s`, which has number 0 there; call 1 to a subject.
+            # Call 0 has published to the stream `s`, which has number 0 there; call 1 to none.
             if wanted[0] == 0 and (int(numbers[3] or 0), api_pb2.Ack.FromString(ack).stream) != (0, "s"):
                 others += 1
             else:
@@ -83,9 +83,8 @@ def run(data: bytes) -> None:
     assert told == {n for n in (0, 1) if given[n]}
     assert calls[0].outstanding == len(waiting) and calls[1].outstanding == 0
     check_answers(answers_of(calls[0].take_answers()), given[0])
-    first = calls[1].take_first_ack()
-    assert first == (given[1][0] if given[1] else None)
-    assert calls[2].take_answers() == b"" and calls[2].take_first_ack() is None
+    check_answers(answers_of(calls[1].take_answers()), given[1])
+    assert calls[2].take_answers() == b""
 
 
 class Caller:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 from fuzz_targets.script import Script, pieces, written
-from liftbridge._wire import AckRouter, Outgoing, RouteTable, StreamRoute, Turn, whole_messages
+from liftbridge._wire import AckRouter, Obstacle, Outgoing, RouteTable, StreamRoute, Turn, whole_messages
 from liftbridge.proto import api_pb2
 
 INSTRUMENTED = ()
@@ -65,11 +65,11 @@ def expectation(request: api_pb2.PublishRequest, connected: bool) -> str:
     if not 0 <= request.partition < partitions:
         return "no such partition"
     if request.stream == "closed" and request.partition == 0:
-        return "the partition is readonly"
+        return "the partition is readonly; SetStreamReadonly makes it writable"
     if request.stream == "strict" and request.ackPolicy == api_pb2.NONE:
         return "stream with concurrency control must have AckPolicy set"
     if request.ackPolicy not in (api_pb2.LEADER, api_pb2.ALL, api_pb2.NONE):
-        return "unknown ack policy; it is LEADER, ALL or NONE"
+        return f"unknown ack policy {request.ackPolicy}; it is LEADER, ALL or NONE"
     if not connected:
         return "the server has no connection to NATS"
     return "wait" if request.stream == "closed" else ""
@@ -87,15 +87,24 @@ def run(data: bytes) -> None:
     if options & 4:
         call.permit = lambda stream: b"not allowed" if stream == b"strict" else None
     refused = feed(call, bytes(wire), cuts)
-    sent, answers = publishes(call.take_publishes()), answers_of(call.take_answers())
+    sent, answers = publishes(bytes(call.upstream.written)), answers_of(call.take_answers())
     check(bytes(wire), options, refused, sent, answers, call.outstanding)
     router.close(call)
     assert len(router) == 0
 
 
+class Upstream(Outgoing):
+    """Keeps what is sent to NATS."""
+
+    written = b""
+
+    def queue(self, data: bytes) -> None:
+        self.written += data
+
+
 def upstream(max_message: int, *, is_open: bool = True) -> Outgoing:
     """The way to NATS."""
-    way = Outgoing(Turn())
+    way = Upstream(Turn())
     way.max_message = max_message
     if is_open:
         way.begin(-1)
@@ -113,10 +122,10 @@ def feed(call, wire: bytes, cuts: bytes) -> bool:
         try:
             while at < end:
                 at += call.feed(memoryview(arrived)[at:end])
-                if call.waits_for is not None:
-                    assert at < end and call.waits_for == (b"closed", 1)
+                if call.obstacle is Obstacle.PARTITION_NOT_READY:
+                    assert at < end and call.blocked[:2] == ("closed", 1)
                     at += call.feed(memoryview(arrived)[at:end], "waited in vain")
-                call.limit_checked = call.too_large
+                call.limit_checked = call.obstacle is Obstacle.PAYLOAD_LIMIT
         except ValueError:
             return True
         arrived = arrived[end:]
@@ -176,12 +185,12 @@ def judge(request: api_pb2.PublishRequest, options: int, sent, answers) -> int:
     reason = expectation(request, not options & 2)
     if options & 4 and request.stream == "strict":
         reason = "not allowed"
-    if not reason and options & 8:
+    if reason in ("", "wait") and options & 8:
         reason = "the message is larger than NATS max_payload"
     if not reason:
         return check_sent(request, next(sent))
     answer = next(answers)
-    assert answer.asyncError.message == ("waited in vain" if reason == "wait" else reason)
+    assert answer.asyncError.message.partition(":")[0] == ("waited in vain" if reason == "wait" else reason)
     assert answer.correlationId == request.correlationId and answer.HasField("ack")
     return 0
 

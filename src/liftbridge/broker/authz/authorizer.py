@@ -326,11 +326,6 @@ class Authorizer:
 
         return ask
 
-    def may_publish(self, context: CallContext, stream: str) -> bool:
-        """Whether an admitted call may publish to a stream. This logs nothing."""
-        client = self.client_of(context)
-        return bool(client) and self._allows(client, RPCS[API + "Publish"].checks[0], stream)
-
     def note_denied(self, context: CallContext, count: int) -> None:
         """Log the number of denied messages at the end of a `PublishAsync` call."""
         self.audit.denied_messages(self.client_of(context), count, context.peer)

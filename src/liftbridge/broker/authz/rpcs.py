@@ -73,7 +73,7 @@ class Rpc:
 
     Attributes:
         checks: all have to succeed.
-        per_message: whether each message of the call is checked, instead of the call.
+        per_message: whether the publish pipeline checks each message, and the call only needs a known client.
         repeatable: whether clients may send a call again when its answer was lost.
         first_message: whether the first of a stream of requests decides. The handler calls `admit_first`.
     """
@@ -123,7 +123,7 @@ API_RPCS = {
     ),
     "FetchMetadata": Rpc((Check("FetchMetadata", resource="*"),)),
     "FetchPartitionMetadata": Rpc((Check("FetchPartitionMetadata", field="stream"),)),
-    "Publish": Rpc((Check(PUBLISH, field="stream"),), repeatable=False),
+    "Publish": Rpc((Check(PUBLISH, field="stream"),), per_message=True, repeatable=False),
     "PublishAsync": Rpc((Check(PUBLISH, field="stream"),), per_message=True, repeatable=False),
     PUBLISH_TO_SUBJECT: Rpc((Check(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False),
     "SetCursor": Rpc((Check("SetCursor", field="stream"),)),

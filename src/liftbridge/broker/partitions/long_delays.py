@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from liftbridge._wire import delay_refusal
 from liftbridge.broker.config import Config
@@ -39,10 +39,10 @@ class Retentions(dict[bytes, int]):
         self[name] = partition_settings(self._config, stream).log.retention_max_age_ns
         return self[name]
 
-    def check(self, message: api_pb2.Message, streams: Iterable[str]) -> None:
+    def check(self, headers: Mapping[str, bytes], streams: Iterable[str]) -> None:
         """Raise INVALID_ARGUMENT if a message would be gone from all of some streams before it is due."""
-        headers = api_pb2.Message(headers=message.headers).SerializeToString()
-        refusals = [delay_refusal(headers, name, self[name]) for name in map(str.encode, streams)]
+        message = api_pb2.Message(headers=headers).SerializeToString()
+        refusals = [delay_refusal(message, name, self[name]) for name in map(str.encode, streams)]
         if refusals and all(refusals):
             raise invalid(refusals[0])
 

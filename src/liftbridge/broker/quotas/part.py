@@ -1,6 +1,6 @@
 """The part of the server that has the quotas, and reports whom they slow down.
 
-Without quotas, `publishing` is None and `reader` returns None. Calls then take their usual ways.
+Without quotas, `publishing` is None and `reader` returns None.
 
 Programs that publish to NATS do not pass this server, so nothing can slow them down. The leaders count their
 messages, and this part reports the streams where these alone exceed the quota. They do not use up the quota
@@ -47,12 +47,11 @@ class Quotas(Part):
         self._authorizer = parts[Access].authorizer
         self._streams = parts[Partitions].streams
         self._paths = parts[Partitions].publisher.paths
-        self._publishing = publishing = PublishQuotas(parts.config, self._client_of, self._may_publish)
+        self._publishing = publishing = PublishQuotas(parts.config, self._client_of)
         self._read = Quota("quotas.client.read.bytes", parts.config.quotas.client_read_bytes)
         self._of_streams = publishing.stream_bytes
-        of_publishers = (publishing.client_bytes, publishing.client_messages, publishing.stream_bytes)
-        self._all = [quota for quota in (*of_publishers, self._read) if quota.rate]
-        self.publishing = publishing if any(quota.rate for quota in of_publishers) else None
+        self._all = [quota for quota in (*publishing.active, self._read) if quota.rate]
+        self.publishing = publishing if publishing.active else None
         self._from_nats: dict[PartitionKey, int] = {}  # bytes at the last look
         self._exceeded: dict[str, tuple[float, int]] = {}  # by stream: when last, and bytes per second
         self._excess = 0
@@ -64,11 +63,6 @@ class Quotas(Part):
     def _client_of(self, context: CallContext) -> str:
         login = identity_of(context) if self._authorizer is None else self._authorizer.client_of(context)
         return login or _address_of(context.peer)
-
-    def _may_publish(self, context: CallContext, stream: str) -> bool:
-        if self._streams.routes.get(stream.encode()) is None:
-            return False
-        return self._authorizer is None or self._authorizer.may_publish(context, stream)
 
     def recorders(self, subject: str) -> Sequence[str]:
         """Return the streams whose quotas apply to a message on a subject."""
@@ -121,7 +115,7 @@ class Quotas(Part):
         """Yield the clients and streams that were above a quota in the last seconds."""
         for quota in self._all:
             for owner in quota.slowed()[:MAX_NAMED]:
-                stream, client = (owner, "") if quota is self._of_streams else ("", owner)
+                stream, client = (owner, "") if quota.of_streams else ("", owner)
                 yield cluster_pb2.ReachedQuota(
                     quota=quota.key, limit=quota.rate, client=client, stream=stream
                 )
