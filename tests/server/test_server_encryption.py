@@ -214,7 +214,10 @@ def test_compression_is_invisible_to_clients(tmp_path):
     sent = [b'{"number":%d,"text":"the same again and again and again"}' % number for number in range(1000)]
     sizes = {}
     for compression in ("none", "lz4", "zstd"):
-        with make(tmp_path / compression, {"batch.max.time": "20ms"}) as server:
+        # The sizes depend on the batches, so these must not depend on when the messages arrive.
+        with make(
+            tmp_path / compression, {"batch.max.time": "20s", "batch.max.messages": len(sent)}
+        ) as server:
             create(server.api(), "orders", compression=compression)
             publish_many(server.api(), "orders", sent)
             assert [message.value for message in read(server.api(), "orders", len(sent))] == sent
