@@ -81,7 +81,6 @@ test-fast: $(VENV)/.test
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: $(VENV)/.test
-	$(BIN)/python -m pytest tests/clustering/test_rollback.py
 	$(BIN)/python -m pytest -m "soak or hypothesis"
 
 MUTANTS ?= liftbridge.raft.*

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 from typing import NamedTuple
+
+from harness import start_python
 
 SCRIPT = Path(__file__).with_name("client") / "group_member.py"
 
@@ -46,10 +46,10 @@ class Member:
         self._log = (directory / f"{name}.log").open("w+")
         self._rest = b""
         self._position = 0
-        command = [sys.executable, str(SCRIPT), backend, address, group, name, stream, str(self._file)]
-        self.process = subprocess.Popen(
-            command, stdout=self._log, stderr=self._log, env={**os.environ, **(environment or {})}
-        )
+        words = [str(SCRIPT), backend, address, group, name, stream, str(self._file)]
+        with Path(os.devnull).open() as nothing:
+            files = nothing.fileno(), self._log.fileno(), self._log.fileno()
+            self.process = start_python(words, environment or {}, files)
 
     def read(self) -> list[Handled]:
         """Everything it has handled so far."""

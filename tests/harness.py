@@ -121,15 +121,29 @@ def start_command(
     return _start([*COMMAND, *arguments], environment, files, folder)
 
 
+def start_python(
+    words: Sequence[str], environment: dict[str, str], files: tuple[int, int, int]
+) -> subprocess.Popen[bytes] | Process:
+    """Start `python WORDS` on these files. PYTHONPATH in `environment` may select a released version."""
+    return _start(
+        [sys.executable, *words],
+        {**os.environ, **environment},
+        files,
+        None,
+        environment.get("PYTHONPATH", ""),
+    )
+
+
 def _start(
     command: Sequence[str],
     environment: dict[str, str] | None = None,
     files: tuple[int, int, int] | None = None,
     folder: Path | None = None,
+    sources: str = "",
 ) -> subprocess.Popen[bytes] | Process:
     environment = dict(os.environ) if environment is None else environment
     if AVAILABLE:
-        return _starter("").command(command[1:], environment, files, folder)
+        return _starter(sources).command(command[1:], environment, files, folder)
     stdin, stdout, stderr = files or (subprocess.PIPE,) * 3
     return subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment, cwd=folder)
 
@@ -145,8 +159,10 @@ def run_command(
 
 
 def run_python(*words: object, folder: Path, seconds: float) -> Done:
-    """Run a program of ours that starts servers, as `python WORDS` in this folder, to its end."""
-    return _end(_start([sys.executable, *map(str, words)], folder=folder), b"", seconds)
+    """Run a program of ours that starts servers, as `python WORDS` in this folder, to its end. Nothing waits
+    for the disk."""
+    environment = {**os.environ, **no_sync.SWITCH}
+    return _end(_start([sys.executable, *map(str, words)], environment, folder=folder), b"", seconds)
 
 
 def _end(process: subprocess.Popen[bytes] | Process, stdin: bytes, seconds: float) -> Done:

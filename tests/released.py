@@ -1,6 +1,6 @@
 """The released versions of the server, built from the history of this repository.
 
-Each is built once per interpreter, into the user's cache directory, which all checkouts share. A server runs
+Each is built once per interpreter (`build_cache.py`). A server runs
 one with `environment()`, on the interpreter and the packages of the tests. `python tests/released.py` builds
 them all in advance.
 """
@@ -8,7 +8,6 @@ them all in advance.
 from __future__ import annotations
 
 import compileall
-import fcntl
 import io
 import os
 import shutil
@@ -16,19 +15,16 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
+from functools import partial
 from pathlib import Path
 
 import pytest
+from build_cache import cached
 from waiting import until
 
 ROOT = Path(__file__).parents[1]
 RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8"}
 COMMIT = RELEASES["0.1.0"]
-
-
-def _build_directory(commit: str) -> Path:
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return cache / "liftbridge" / "released" / f"{commit}-{sysconfig.get_config_var('SOABI')}"
 
 
 def environment(commit: str = COMMIT) -> dict[str, str]:
@@ -39,16 +35,8 @@ def environment(commit: str = COMMIT) -> dict[str, str]:
     known = ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"]
     if not (ROOT / ".git").exists() or subprocess.run(known, capture_output=True, check=False).returncode:
         pytest.skip(f"the history of the repository, with commit {commit}, is not here")
-    target = _build_directory(commit)
-    found = {"PYTHONPATH": str(target / "src")}
-    target.mkdir(parents=True, exist_ok=True)
-    with (target / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # other processes of the same run may want it too
-        if not (target / "built").exists():
-            _build(commit, target)
-            _check_imports(target, found)
-            (target / "built").touch()
-    return found
+    target = cached(f"released/{commit}-{sysconfig.get_config_var('SOABI')}", partial(_build, commit))
+    return {"PYTHONPATH": str(target / "src")}
 
 
 def assert_refuses(server, version: str) -> None:
@@ -86,6 +74,7 @@ def _build(commit: str, target: Path) -> None:
         )
     shutil.rmtree(target / "build")
     compileall.compile_dir(target / "src", quiet=1)
+    _check_imports(target, {"PYTHONPATH": str(target / "src")})
 
 
 def _check_imports(target: Path, environment: dict[str, str]) -> None:

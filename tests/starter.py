@@ -79,10 +79,12 @@ class Process:
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the exit status. Raises subprocess.TimeoutExpired."""
         deadline = None if timeout is None else time.monotonic() + timeout
+        delay = 0.002
         while (status := self.poll()) is None:
             if deadline is not None and time.monotonic() > deadline:
                 raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0)
-            time.sleep(0.002)
+            time.sleep(delay)
+            delay = min(delay * 1.2, 0.05)
         return status
 
     def communicate(self, data: bytes, timeout: float) -> tuple[bytes, bytes]:

@@ -370,9 +370,11 @@ def test_at_least_once_publish_waits_for_nats(tmp_path, backend):
     async def scenario():
         async with lc.connect(server.address, options=lc.Options(ack_timeout=1.0)) as client:
             await client.create_stream(name := fresh())
-            await in_thread(nats.stop)
-            with pytest.raises((lc.PublishError, lc.UnknownOutcomeError)):
-                await client.publish(name, b"lost")
+            impatient = lc.Options(ack_timeout=1.0, retry_timeout=1.0)
+            async with lc.connect(server.address, options=impatient) as other:
+                await in_thread(nats.stop)
+                with pytest.raises((lc.PublishError, lc.UnknownOutcomeError)):
+                    await other.publish(name, b"lost")
             async with client.publisher(name, at_least_once=True) as publisher:
                 futures = await publisher.send_batch([b"a", b"b", b"c"])
                 await in_thread(nats.start)

@@ -23,12 +23,13 @@ import pytest
 from client_support import in_thread
 from group_members import Handled, Member
 from harness import Server
+from rounds import soak
 
 import liftbridge.client as lc
 
 GROUP, STREAM, PARTITIONS = "workers", "orders", 4
-MESSAGES = 30_000
-BACKLOG = 2_000  # published and not handled: what members always have to do
+MESSAGES = soak(6_000, 30_000)
+BACKLOG = MESSAGES // 15  # published and not handled: what members always have to do
 BLOCK, TRICKLE = 250, 10
 SECONDS = 180.0
 
@@ -64,6 +65,8 @@ class Work:
             numbers = range(self.published, self.published + size)
             self._futures += await self._publisher.send_batch([b"%d" % number for number in numbers])
             await self._publisher.flush()
+            if self.published >= goal:
+                await anyio.sleep(0.01)
 
     async def all_handled(self) -> None:
         while self.handled() < self.published:
@@ -127,6 +130,7 @@ def check(
 
 
 @pytest.mark.timeout(SECONDS + 30)
+@pytest.mark.soak
 def test_each_message_is_handled_once_during_rebalances(server, tmp_path):
     async def scenario() -> None:
         with members_of(server, tmp_path) as (members, start):
@@ -135,16 +139,16 @@ def test_each_message_is_handled_once_during_rebalances(server, tmp_path):
                 async with client.publisher(STREAM, partitioner=lc.RoundRobin()) as publisher:
                     work = Work(publisher, members)
                     first, second = start(), start()
-                    await work.until(6_000, lambda: first.read() and second.read())
+                    await work.until(MESSAGES // 5, lambda: first.read() and second.read())
                     third = start()
-                    await work.until(12_000, third.read)
+                    await work.until(MESSAGES * 4 // 10, third.read)
                     await in_thread(second.leave)
-                    await work.until(18_000)
+                    await work.until(MESSAGES * 6 // 10)
                     await work.all_handled()  # by those who are left
-                    await work.until(21_000)
+                    await work.until(MESSAGES * 7 // 10)
                     await in_thread(first.kill)
                     cursors = await fetch_cursors(client)
-                    await work.until(24_000)
+                    await work.until(MESSAGES * 8 // 10)
                     await work.all_handled()
                     assert third.partitions == set(range(PARTITIONS))
                     fourth = start()

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from calls import TIMEOUT, NatsClient, ack_of, envelope
+from rounds import soak
 from servers import Servers, until, values
 
 from liftbridge.proto import api_pb2
@@ -22,7 +23,7 @@ POLICIES = (api_pb2.LEADER, api_pb2.ALL)
 WINDOW = 64  # messages of the pipelining client without an ack
 # Behind each message. Hundreds are sent in a second, so that some are on their way whatever moves, and the
 # servers have the processor.
-PAUSE = 0.004
+PAUSE = soak(0.012, 0.004)
 
 
 class Publishers:

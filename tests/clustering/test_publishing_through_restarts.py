@@ -44,7 +44,7 @@ class Publishing:
             sync.connect(*self._addresses) as client,
             client.publisher("orders", ack_policy=AckPolicy.ALL, max_in_flight=1000) as publisher,
         ):
-            while not self._over.wait(0.005):
+            while not self._over.wait(0.02):
                 batch = [b"%d %d" % (self._name, len(self.sent) + number) for number in range(BATCH)]
                 self.sent += batch
                 self.futures += publisher.send_batch(batch)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import signal
 import threading
 
@@ -15,14 +14,16 @@ import pytest
 import released
 from calls import create
 from operating import Operator
+from rounds import soak
 from servers import Servers, described, messages, until
 
 from liftbridge.client import AckPolicy, LiftbridgeError, sync
 
 STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
-REPRESENTATIVE = {("0.2.0", "upgraded", "kill"), ("0.3.0", "finished", "kill")}
-MORE = 30  # messages that have to be acked in each stream before the next step
+COMBINATIONS = list(itertools.product(released.RELEASES, STAGES, SIGNALS))
+REPRESENTATIVE = [("0.2.0", "upgraded", "kill"), ("0.3.0", "finished", "kill")]
+MORE = soak(10, 30)  # messages that have to be acked in each stream before the next step
 
 
 class Load:
@@ -43,7 +44,7 @@ class Load:
     def _publish(self, stream):
         with sync.connect(*(server.address for server in self._servers.all)) as client:
             for number in itertools.count():
-                if self._over.wait(0.005):
+                if self._over.wait(soak(0.025, 0.005)):
                     return
                 value = b"%d" % number
                 headers = {"Nats-Msg-Id": value}
@@ -90,14 +91,9 @@ def start(servers, environment):
         server.wait_up()
 
 
-def combinations():
-    for each in itertools.product(released.RELEASES, STAGES, SIGNALS):
-        skip = each not in REPRESENTATIVE and not os.environ.get("LIFTBRIDGE_TEST_LONG_SCENARIOS")
-        yield pytest.param(*each, marks=pytest.mark.skipif(skip, reason="`make test-long` runs it"))
-
-
+@pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
-@pytest.mark.parametrize(("version", "stage", "how"), list(combinations()))
+@pytest.mark.parametrize(("version", "stage", "how"), soak(REPRESENTATIVE, COMBINATIONS))
 def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
     old = released.environment(released.RELEASES[version])
     servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2})

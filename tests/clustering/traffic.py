@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import grpc
 from calls import TIMEOUT
 from chaos.history import Held, History
+from rounds import soak
 from servers import Servers, described, messages, until
 
 from liftbridge.proto import api_pb2
@@ -18,7 +19,8 @@ from liftbridge.proto import api_pb2
 STREAM = "orders"
 PRODUCERS = 3
 EACH = 20  # messages through a server before the next one is taken
-PAUSE = 0.005  # between two messages of a producer, which leaves the servers some of the processor
+# Between two messages of a producer, which leaves the servers and other tests some of the processor.
+PAUSE = soak(0.025, 0.005)
 
 
 class Traffic:

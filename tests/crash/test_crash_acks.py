@@ -13,10 +13,11 @@ import pytest
 from calls import TIMEOUT, create, nullable
 from crash_publishers import AsyncPublisher, History, NatsPublisher
 from harness import Nats, Server
+from rounds import soak
 
 from liftbridge.proto.api_pb2 import ALL, LEADER, DeleteStreamRequest, FetchMetadataRequest
 
-SEED = int(os.environ.get("LIFTBRIDGE_CRASH_SEED") or random.SystemRandom().randrange(1 << 32))
+SEED = int(os.environ.get("LIFTBRIDGE_CRASH_SEED") or soak(1, random.SystemRandom().randrange(1 << 32)))
 ROUNDS = int(os.environ.get("LIFTBRIDGE_CRASH_ROUNDS") or 1)
 # The kill comes so long after every publisher has its first ack, at most.
 LATEST_KILL_SECONDS = 0.2
@@ -78,16 +79,17 @@ class Cluster:
         api.channel.close()
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(600 * ROUNDS)
 @pytest.mark.parametrize(
     "policy, embedded, kills",
     [
-        ("always", False, 13),
-        ("interval", False, 11),
-        ("never", False, 11),
-        ("always", True, 5),
-        ("interval", True, 5),
-        ("never", True, 5),
+        ("always", False, soak(4, 13)),
+        ("interval", False, soak(4, 11)),
+        ("never", False, soak(4, 11)),
+        ("always", True, soak(2, 5)),
+        ("interval", True, soak(2, 5)),
+        ("never", True, soak(2, 5)),
     ],
 )
 def test_acked_messages_survive_crashes(tmp_path, policy, embedded, kills):
