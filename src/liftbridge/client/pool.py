@@ -12,18 +12,19 @@ Tests: tests/client/test_client_calls.py.
 from __future__ import annotations
 
 import ssl
+from collections.abc import Mapping
 
 import anyio
 
 from liftbridge.client.background import Background
-from liftbridge.client.connection import Connection, open_connection
+from liftbridge.client.connection import NO_METADATA, Connection, open_connection
 from liftbridge.client.credentials import Credentials
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
 
 
 class Pool:
-    """The connections of a client."""
+    """The connections of a client. All their calls carry `metadata`."""
 
     def __init__(
         self,
@@ -31,7 +32,9 @@ class Pool:
         tls: ssl.SSLContext | None,
         options: Options,
         credentials: Credentials | None = None,
+        metadata: Mapping[str, str] = NO_METADATA,
     ) -> None:
+        self._metadata = metadata
         self.tasks = tasks
         self.tls = tls
         self.credentials = credentials
@@ -68,7 +71,7 @@ class Pool:
         return None
 
     async def _open(self, address: str) -> Connection:
-        connection = await open_connection(address, self.tls, self._options, self.credentials)
+        connection = await open_connection(address, self.tls, self._options, self.credentials, self._metadata)
         # From here on the client's tasks own it, so that giving up the wait leaks nothing.
         try:
             self.tasks.start_soon(connection.run)

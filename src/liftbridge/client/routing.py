@@ -2,7 +2,7 @@
 
 There are three kinds of calls: those for any server, those for the leader of a partition, and those for a
 server with a certain id. The client keeps what it knows about the cluster until a call shows that it is
-outdated.
+outdated. Calls for a server whose advertised address is unreachable go through another one (`relays.py`).
 
 Invariants: a call is repeated only after UNAVAILABLE or, for a leader, FAILED_PRECONDITION. Every call has a
 deadline, which covers all its attempts. If all fail, the error is that of the last attempt.
@@ -35,15 +35,13 @@ from liftbridge.client.errors import (
 from liftbridge.client.leaders import Leaders
 from liftbridge.client.options import Options
 from liftbridge.client.pool import Pool
+from liftbridge.client.relays import Relays
 from liftbridge.client.values import Metadata, PartitionInfo, StreamInfo, metadata_of, names_of
 from liftbridge.proto import api_pb2
 from liftbridge.user_text import composition_hint
 
 CURSORS = "__cursors"
 """The stream that stores the cursors."""
-
-UNREACHABLE = "liftbridge-unreachable"
-"""Metadata with the id of a server that the client cannot reach. It asks to forward calls for that one."""
 
 _T = TypeVar("_T")
 _LONGEST_PAUSE = 1.0
@@ -94,6 +92,8 @@ class Router:
         self._addresses = list(bootstrap)
         self._next = 0
         self._takes_numbers = False
+        self._forwards = False  # whether the server that has answered last forwards calls
+        self.relays = Relays(pool, options)
         self._asked = -math.inf  # when the servers were asked last whether they do
         self.leaders = Leaders(pool, options, self.call)
         """The shortcuts for publishes."""
@@ -186,6 +186,7 @@ class Router:
         each of them when the proxy has cut a connection.
         """
         outcomes: list[Connection | LiftbridgeError] = []
+        refusals: list[TlsError] = []
 
         async def attempt(address: str, delay: float) -> None:
             await anyio.sleep(delay)
@@ -194,13 +195,16 @@ class Router:
             except LiftbridgeError as error:
                 if address != advertised:
                     return
+                if isinstance(error, TlsError):  # the client's certificates may be meant for the proxy only
+                    refusals.append(error)
+                    return
                 outcomes.append(error)
             tasks.cancel_scope.cancel()
 
         async with anyio.create_task_group() as tasks:
             for place, address in enumerate([advertised, *self._bootstrap]):
                 tasks.start_soon(protected(attempt), address, place * _HEAD_START)
-        first = outcomes[0]
+        first = (outcomes or refusals)[0]
         if isinstance(first, LiftbridgeError):
             raise first
         if first.address in self._addresses:
@@ -249,7 +253,8 @@ class Router:
         """Ask for metadata and remember what it says. Raises RpcError when no server answers."""
         request = api_pb2.FetchMetadataRequest(streams=names_of(streams), groups=names_of(groups))
         raw = await self.call("FetchMetadata", request.SerializeToString(), timeout or self._options.timeout)
-        found = metadata_of(api_pb2.FetchMetadataResponse.FromString(raw))
+        response = api_pb2.FetchMetadataResponse.FromString(raw)
+        found, self._forwards = metadata_of(response), response.forwardsCalls
         self._remember(found, set(streams))
         return found
 
@@ -314,7 +319,7 @@ class Router:
     # Calls for one server.
 
     async def server(self, server: str, *, lasting: bool = False) -> Connection:
-        """A connection to a server by its id. `lasting` is for a call that does not end soon.
+        """A connection for the calls of a server, by its id. `lasting` is for a call that does not end soon.
 
         Raises UnavailableError when it is not known or cannot be reached.
         """
@@ -322,6 +327,10 @@ class Router:
         if broker is None:
             raise UnavailableError(StatusCode.UNAVAILABLE, f"server {server!r} is not known")
         address = self._any() if len(self._known.brokers) == 1 else broker.address
+        if self._has_alternative(address):
+            if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
+                return direct
+            return await self.relays.through((await self.any_connection()).address, server, lasting=lasting)
         try:
             return await self._pool.get(address, lasting=lasting)
         except TlsError:
@@ -335,6 +344,11 @@ class Router:
                 "address: set `host` and `port` in its configuration",
                 may_have_run=error.may_have_run,
             ) from error
+
+    def _has_alternative(self, address: str) -> bool:
+        """Whether calls go through another server if an address is unreachable. The addresses of the program
+        are meant to be reachable, so that their servers are down then."""
+        return self._forwards and len(self._known.brokers) > 1 and address not in self._bootstrap
 
     async def leader(
         self, stream: str, partition: int, *, replica: bool = False, lasting: bool = False
@@ -352,6 +366,12 @@ class Router:
         if replica:
             servers = [name for name in info.isr if name in self._known.brokers]
             server = random.choice(servers) if servers else info.leader  # noqa: S311
+            # Servers forward calls only to the leader.
+            address = self._known.brokers[server].address if servers else ""
+            if servers and self._has_alternative(address):
+                if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
+                    return direct
+                server = info.leader
         if not server:
             raise NoLeaderError(
                 StatusCode.UNAVAILABLE,
@@ -400,4 +420,5 @@ async def open_router(
             yield router
         finally:
             router.leaders.close()
+            router.relays.close()
             pool.close()

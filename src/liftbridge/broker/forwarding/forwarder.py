@@ -36,7 +36,7 @@ from liftbridge.broker.forwarding.upstreams import Upstreams
 from liftbridge.broker.parts import Parts
 from liftbridge.client.connection import Call
 from liftbridge.client.errors import RpcError
-from liftbridge.client.routing import UNREACHABLE
+from liftbridge.client.relays import UNREACHABLE
 from liftbridge.credentials import HEADER as AUTHORIZATION
 from liftbridge.exposition import Families
 from liftbridge.grpc_messages import message_frame

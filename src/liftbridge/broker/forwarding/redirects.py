@@ -22,7 +22,7 @@ import trio
 
 from liftbridge.broker.forwarding.callers import USER_AGENT, metadata_value
 from liftbridge.broker.forwarding.errors import NotResponsibleError
-from liftbridge.client.routing import UNREACHABLE
+from liftbridge.client.relays import UNREACHABLE
 from liftbridge.rpc import CallContext, StatusCode, rpc_error
 
 PYTHON_CLIENT = "liftbridge-python"
