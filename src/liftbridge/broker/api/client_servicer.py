@@ -22,6 +22,8 @@ from liftbridge.broker.api.metadata_responses import MetadataResponses, describe
 from liftbridge.broker.api.open_subscriptions import OpenSubscriptions
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.forwarding import LEADER_OF
+from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
 from liftbridge.broker.internal_streams.cursors import Cursors
@@ -150,7 +152,23 @@ class ApiServicer(PublishServicer):
     # -- metadata --------------------------------------------------------------------------------------
 
     async def FetchMetadata(self, input_message: api_pb2.FetchMetadataRequest, request: Request) -> Frames:
-        return await self._metadata.of_cluster(input_message, request.context.authority)
+        number = metadata_value(request.context, LEADER_OF)
+        if number is None:
+            return await self._metadata.of_cluster(input_message, request.context.authority)
+        if len(input_message.streams) != 1 or not (number.isdecimal() and len(number) <= 10):
+            text = f"the metadata {LEADER_OF} needs the number of a partition, and a request for one stream"
+            raise rpc_error(StatusCode.INVALID_ARGUMENT, text)
+        local = partial(self._metadata_of_leader, input_message, int(number), request.context.authority)
+        return await self.forwarder.unary(request, input_message, local)
+
+    async def _metadata_of_leader(
+        self, input_message: api_pb2.FetchMetadataRequest, number: int, authority: str
+    ) -> Frames:
+        (stream,) = input_message.streams
+        model = await self._learn_partition(stream, number)
+        if model is not None and model.leader not in ("", self._controller.broker):
+            raise led_elsewhere(model.leader, f"partition {number} of stream {stream!r}")
+        return await self._metadata.of_cluster(input_message, authority)
 
     async def FetchPartitionMetadata(
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: Request

@@ -5,3 +5,7 @@ it through the `Forwarder` (`forwarder.py`), that then makes the same call at th
 responses. `upstreams.py` has the connections for this, `callers.py` carries the identity of the client, and
 `redirects.py` decides which clients are sent to the other server instead.
 """
+
+LEADER_OF = "liftbridge-leader-of"
+"""Metadata of a `FetchMetadata` call about one stream. It names a partition whose leader has to answer,
+because each server reports the offsets of its own replicas."""
