@@ -40,6 +40,8 @@ from typing import Any, NoReturn
 
 import reference
 from command import bench
+from deployments import Settings, make_secrets
+from real_clients import PYTHON_LOAD, Load, measure
 from tables import machine_line, table
 
 from liftbridge.bench import machine
@@ -64,6 +66,31 @@ class Workload:
     messages: int
     arguments: tuple[str, ...]
 
+    def costs(self, directory: Path, repeat: int, python: str) -> list[float]:
+        """Run it on the server of an interpreter. Returns the CPU time per message of each run, in us."""
+        arguments = [*self.arguments, "--messages", str(self.messages), "--repeat", str(repeat)]
+        report, failed = bench([*arguments, "--data-dir", str(directory)], python)
+        if report is None or failed:
+            _give_up(f"{self.name} could not be measured; what went wrong is printed above")
+        (result,) = report["results"]
+        runs = [run[FIGURE] for run in result["runs"]]
+        if None in runs:
+            _give_up("this system does not tell the CPU time of another process")
+        return runs
+
+
+class ClientWorkload(Workload):
+    """Sixteen Python clients that wait for each ack. The arguments are `open` or `secured`, and the number of
+    streams. The cost includes that of the NATS server."""
+
+    def costs(self, directory: Path, repeat: int, python: str) -> list[float]:
+        security, streams = self.arguments
+        if not (directory / "token").exists():
+            make_secrets(directory)
+        load = Load("wait", max(16, self.messages), clients=16, streams=int(streams))
+        settings = Settings(secured=security == "secured")
+        return [measure("liftbridge", PYTHON_LOAD, load, settings, directory, python).cpu_us]
+
 
 PIPELINED = ("--window", "16384", "--size", "256")
 WORKLOADS = (
@@ -73,6 +100,8 @@ WORKLOADS = (
     Workload("PublishAsync, never", 250_000, ("publish", "--via", "grpc", "--sync", "never", *PIPELINED)),
     Workload("Publish, never", 4_000, ("publish", "--via", "grpc", "--sync", "never", "--window", "1")),
     Workload("subscribe, replay", 1_500_000, ("subscribe",)),
+    ClientWorkload("Python client, TLS, tokens and quotas", 6_400, ("secured", "1")),
+    ClientWorkload("Python client, 200 streams", 6_400, ("open", "200")),
 )
 
 
@@ -94,15 +123,7 @@ class Measurement:
 
     def once(self, workload: Workload) -> None:
         """Run a workload, with a server of its own. Raises SystemExit if that fails."""
-        arguments = [*workload.arguments, "--messages", str(workload.messages)]
-        arguments += ["--repeat", str(self._repeat)]
-        report, failed = bench([*arguments, "--data-dir", str(self._directory)], self._python)
-        if report is None or failed:
-            _give_up(f"{workload.name} could not be measured; what went wrong is printed above")
-        (result,) = report["results"]
-        runs = [run[FIGURE] for run in result["runs"]]
-        if None in runs:
-            _give_up("this system does not tell the CPU time of another process")
+        runs = workload.costs(self._directory, self._repeat, self._python)
         self.runs.setdefault(workload.name, []).extend(runs)
         now = reference.measure(self._directory)
         self.reference = {part: min(ms, now[part]) for part, ms in self.reference.items()}

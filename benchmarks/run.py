@@ -1,9 +1,8 @@
 """What `make bench` runs: everything that benchmarks/README.md tells, as the tables that stand there.
 
 Each workload is a process of its own, so that none inherits anything from the one before. Where JetStream
-can do the same it does, taking turns (`suite.py`). The tables go to standard output, the last one says which
-goals were reached (`goals.py`); everything that was measured goes to JSON files, and with `--plots` there
-are pictures.
+can do the same it does, taking turns (`suite.py`, `real_clients.py`). The tables go to standard output,
+everything that was measured goes to JSON files, and with `--plots` there are pictures.
 
     python benchmarks/run.py [--only publish --only e2e] [--share 0.1] [--plots build/plots]
 """
@@ -21,12 +20,11 @@ from pathlib import Path
 
 from command import Report, bench
 from curves import draw_partitions, draw_subscribers
-from goals import goal_table
-from suite import SECTIONS, Line, Outcome, Section, outcomes, section_table
+from suite import SECTIONS, Line, Section, outcomes, section_table
 from tables import machine_line
 
 LOG_REPEAT = 3  # times 12 seconds or so
-SCRIPTS = ("subscribers", "partitions", "log")
+SCRIPTS = ("clients", "subscribers", "partitions", "log")
 NAMES = (*(section.name for section in SECTIONS), *SCRIPTS)
 
 
@@ -41,16 +39,13 @@ def main() -> int:
         return 1
     failed = False
     reports: list[Report] = []
-    found: list[Outcome] = []
     for section in SECTIONS:
         if section.name in options.only:
-            failed |= _section(section, options, reports, found)
+            failed |= _section(section, options, reports)
     options.output.write_text(json.dumps(reports, indent=2) + "\n")
-    for name, run in zip(SCRIPTS, (_subscribers, _partitions, _log), strict=True):
+    for name, run in zip(SCRIPTS, (_clients, _subscribers, _partitions, _log), strict=True):
         if name in options.only:
             failed |= run(options)
-    if found:
-        print(goal_table(found), flush=True)
     return int(failed)
 
 
@@ -83,9 +78,7 @@ def _options() -> argparse.Namespace:
     return options
 
 
-def _section(
-    section: Section, options: argparse.Namespace, reports: list[Report], found: list[Outcome]
-) -> bool:
+def _section(section: Section, options: argparse.Namespace, reports: list[Report]) -> bool:
     """Run a section and print its table; returns whether something was wrong."""
     failed, here = False, []
     for number, line in enumerate(section.lines, 1):
@@ -96,7 +89,6 @@ def _section(
                 print(machine_line(report["machine"]), flush=True)
             reports.append(report)
             here += outcomes(section, line, report)
-    found += here
     if here:
         print(section_table(section, here), flush=True)
     return failed
@@ -110,6 +102,18 @@ def _arguments(section: Section, number: int, line: Line, options: argparse.Name
     if options.plots is not None:
         arguments += ["--plot", str(options.plots / f"{section.name}-{number}.png")]
     return arguments
+
+
+def _clients(options: argparse.Namespace) -> bool:
+    """Run the comparison with real clients, which prints its table itself."""
+    arguments = ["--share", str(options.share), "--repeat", str(options.repeat)]
+    arguments += [
+        "--data-dir",
+        str(options.data_dir),
+        "--json",
+        str(options.output.with_suffix(".clients.json")),
+    ]
+    return _script("real_clients.py", arguments)
 
 
 def _subscribers(options: argparse.Namespace) -> bool:

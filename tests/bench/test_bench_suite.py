@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import shutil
 import sys
 from pathlib import Path
 
@@ -30,7 +31,7 @@ def rows(text: str, heading: str) -> "list[list[str]]":
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
 
-def test_make_bench_compares_with_jetstream_and_reports_goals(tmp_path):
+def test_make_bench_compares_with_jetstream(tmp_path):
     arguments = ["--only", "ingest", "--only", "publish", "--share", 0.002, "--repeat", 1]
     done = script("run.py", *arguments, cwd=tmp_path)
     assert done.status == 0, done.err
@@ -52,10 +53,6 @@ def test_make_bench_compares_with_jetstream_and_reports_goals(tmp_path):
     ]
     ours, theirs, ratio = (float(row[3].replace(",", "")) for row in published[:3])
     assert ratio == pytest.approx(ours / theirs, abs=0.01)
-    goals = rows(done.out, "Goals")
-    assert {row[-1] for row in goals} <= {"yes", "**no**"}
-    lost = ["ingest", "never", "messages lost", "at most 0", "0", "yes"]
-    assert lost in goals
     reports = json.loads((tmp_path / "build" / "bench.json").read_text())
     assert [report["command"] for report in reports] == ["ingest"] * 2 + ["publish"] * 8
     assert all(len(report["results"]) == 2 for report in reports)
@@ -70,11 +67,6 @@ def test_make_bench_delivers_and_recovers(tmp_path):
     assert named == ["replay", "replay", "", "replay, window 64 KiB", "tail", "tail", ""]
     assert [row[2] for row in rows(done.out, "e2e")] == ["liftbridge", "jetstream", "ratio"] * 2
     assert [row[-1] for row in rows(done.out, "recover")] == ["0", "0"]
-    assert [row[0] for row in rows(done.out, "Goals")] == [
-        *["subscribe: replay"] * 2,
-        *["e2e: 10,000 messages/s"] * 3,
-        "recover: after kill -9",
-    ]
     if plots:
         assert len(list((tmp_path / "plots").glob("*.png"))) == 7
 
@@ -86,7 +78,6 @@ def test_make_bench_mixes_and_replicates(tmp_path):
     assert [row[2] for row in rows(done.out, "mixed")] == ["liftbridge", "jetstream", "ratio"]
     replicated = [row[1:3] for row in rows(done.out, "replicate")]
     assert replicated == [[sync, count] for sync in ("never", "always") for count in COUNTS]
-    assert [row[0] for row in rows(done.out, "Goals")] == ["replicate: acked by all replicas"] * 2
 
 
 def test_make_bench_draws_curves(tmp_path):
@@ -121,36 +112,18 @@ def test_make_bench_draws_curves(tmp_path):
         assert {path.name for path in (tmp_path / "plots").iterdir()} == {"subscribers.png", "partitions.png"}
 
 
-def test_goal_table_marks_missed_goals(part):
-    goals, suite = part("goals"), part("suite")
-
-    def outcome(target, sync, speed):
-        summary = {"messages_per_second": {"median": speed, "min": speed, "max": speed}}
-        return suite.Outcome("publish", "pipelined over NATS", sync, target, summary)
-
-    found = [
-        outcome("liftbridge", "never", 500_000.0),
-        outcome("jetstream", "never", 400_000.0),
-        outcome("liftbridge", "always", 320_000.0),
-        outcome("jetstream", "always", 3_000.0),
-    ]
-    assert [row[3:] for row in rows(goals.goal_table(found), "Goals")] == [
-        ["at least 400,000", "500,000", "yes"],
-        ["at least 1.5 x", "1.25 x", "**no**"],
-        ["at least 50 x", "106.67 x", "yes"],
-        ["at least 60%", "64%", "yes"],
-    ]
-
-
-def test_every_goal_belongs_to_a_benchmark(part):
-    goals, suite = part("goals"), part("suite")
-    lines = {
-        (section.name, line.name, column.key)
-        for section in suite.SECTIONS
-        for line in section.lines
-        for column in section.columns
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of other processes")
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path):
+    arguments = ["--only", "Python, replay", "--share", 0.01, "--repeat", 1, "--json", "runs.json"]
+    done = script("real_clients.py", *arguments, cwd=tmp_path)
+    assert done.status == 0, done.err
+    (row,) = rows(done.out, "real clients")
+    rates = {
+        name: run["rate"] for name, (run,) in json.loads((tmp_path / "runs.json").read_text())[row[0]].items()
     }
-    assert {(goal.section, goal.line, goal.key) for goal in goals.GOALS} <= lines
+    assert float(row[2]) == pytest.approx(rates["liftbridge"] / rates["jetstream"], abs=0.01)
+    assert float(row[5]) == pytest.approx(rates["liftbridge secured"] / rates["jetstream secured"], abs=0.01)
 
 
 # ---- bench-check ----

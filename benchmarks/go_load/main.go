@@ -1,0 +1,193 @@
+// The load of real_clients.py from the usual Go clients: go-liftbridge for Liftbridge, and nats.go for JetStream.
+//
+// It connects and creates the streams, prints "ready", waits for a line on standard input, runs the workload, and
+// prints the messages per second. python_load.py has the same interface.
+package main
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"sync"
+	"time"
+
+	lift "github.com/liftbridge-io/go-liftbridge/v2"
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// How many messages of a pipelined publisher may wait for their acks.
+const window = 1000
+
+var (
+	system   = flag.String("system", "liftbridge", "liftbridge or jetstream")
+	address  = flag.String("address", "", "host:port")
+	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, or replay")
+	clients  = flag.Int("clients", 1, "connections")
+	streams  = flag.Int("streams", 1, "streams, which each publisher uses in rotation")
+	messages = flag.Int("messages", 10000, "messages of all clients together")
+	size     = flag.Int("size", 256, "bytes of a value")
+	replicas = flag.Int("replicas", 1, "replicas of each stream")
+	secrets  = flag.String("secrets", "", "directory with ca.pem, client.pem and client.key; switches on TLS")
+)
+
+type client interface {
+	create(stream string)
+	publish(stream string, value []byte)
+	// pipeline publishes without waiting, and calls acked when the ack has arrived.
+	pipeline(stream string, value []byte, acked func())
+	// replay calls received for each message, from the first one on.
+	replay(stream string, received func())
+}
+
+var background = context.Background()
+
+type liftbridgeClient struct{ lift.Client }
+
+func (c liftbridgeClient) create(stream string) {
+	check(c.CreateStream(background, stream, stream, lift.ReplicationFactor(int32(*replicas))))
+}
+
+// JetStream's ack means that the message is committed, which for one replica is the policy LEADER.
+func ackPolicy() lift.MessageOption {
+	if *replicas > 1 {
+		return lift.AckPolicyAll()
+	}
+	return lift.AckPolicyLeader()
+}
+
+func (c liftbridgeClient) publish(stream string, value []byte) {
+	must(c.Publish(background, stream, value, ackPolicy()))
+}
+
+func (c liftbridgeClient) pipeline(stream string, value []byte, acked func()) {
+	handler := func(_ *lift.Ack, err error) { check(err); acked() }
+	check(c.PublishAsync(background, stream, value, handler, ackPolicy()))
+}
+
+func (c liftbridgeClient) replay(stream string, received func()) {
+	handler := func(_ *lift.Message, err error) { check(err); received() }
+	check(c.Subscribe(background, stream, handler, lift.StartAtEarliestReceived()))
+}
+
+type pendingAck struct {
+	future jetstream.PubAckFuture
+	acked  func()
+}
+
+type jetStreamClient struct {
+	jetstream.JetStream
+	pending chan pendingAck
+}
+
+func (c jetStreamClient) create(stream string) {
+	must(c.CreateStream(background, jetstream.StreamConfig{Name: stream, Replicas: *replicas}))
+}
+
+func (c jetStreamClient) publish(stream string, value []byte) {
+	must(c.Publish(background, stream, value))
+}
+
+func (c jetStreamClient) pipeline(stream string, value []byte, acked func()) {
+	c.pending <- pendingAck{must(c.PublishAsync(stream, value)), acked}
+}
+
+func (c jetStreamClient) awaitAcks() {
+	for each := range c.pending {
+		select {
+		case <-each.future.Ok():
+			each.acked()
+		case err := <-each.future.Err():
+			check(err)
+		}
+	}
+}
+
+func (c jetStreamClient) replay(stream string, received func()) {
+	consumer := must(c.OrderedConsumer(background, stream, jetstream.OrderedConsumerConfig{}))
+	must(consumer.Consume(func(jetstream.Msg) { received() }))
+}
+
+func connect() client {
+	var config *tls.Config
+	if *secrets != "" {
+		certificate := must(tls.LoadX509KeyPair(*secrets+"/client.pem", *secrets+"/client.key"))
+		config = &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{certificate}}
+		config.RootCAs.AppendCertsFromPEM(must(os.ReadFile(*secrets + "/ca.pem")))
+	}
+	if *system == "liftbridge" {
+		return liftbridgeClient{must(lift.Connect([]string{*address}, lift.TLSConfig(config)))}
+	}
+	var options []nats.Option
+	if config != nil {
+		options = append(options, nats.Secure(config))
+	}
+	c := jetStreamClient{must(jetstream.New(must(nats.Connect(*address, options...)))), make(chan pendingAck, window)}
+	go c.awaitAcks()
+	return c
+}
+
+func streamName(number int) string { return fmt.Sprintf("s%d", number%*streams) }
+
+func run(c client, mode string, first, count int) {
+	value := make([]byte, *size)
+	var done sync.WaitGroup
+	switch mode {
+	case "wait":
+		for i := range count {
+			c.publish(streamName(first+i), value)
+		}
+	case "pipeline":
+		slots := make(chan struct{}, window)
+		done.Add(count)
+		for i := range count {
+			slots <- struct{}{}
+			c.pipeline(streamName(first+i), value, func() { <-slots; done.Done() })
+		}
+	case "replay":
+		done.Add(count)
+		c.replay(streamName(0), done.Done)
+	}
+	done.Wait()
+}
+
+func main() {
+	flag.Parse()
+	each := *messages / *clients
+	connected := []client{connect()}
+	for i := range *streams {
+		connected[0].create(streamName(i))
+	}
+	for len(connected) < *clients {
+		connected = append(connected, connect())
+	}
+	if *mode == "replay" {
+		run(connected[0], "pipeline", 0, each)
+	}
+	fmt.Println("ready")
+	must(bufio.NewReader(os.Stdin).ReadString('\n'))
+
+	var running sync.WaitGroup
+	start := time.Now()
+	for number, c := range connected {
+		running.Go(func() { run(c, *mode, number, each) })
+	}
+	running.Wait()
+	fmt.Println(float64(each**clients) / time.Since(start).Seconds())
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func must[T any](result T, err error) T {
+	check(err)
+	return result
+}
