@@ -319,3 +319,14 @@ def test_what_cannot_be_copied_is_reported_before_the_mirror_exists(tmp_path):
         assert promotion.consumer_state_time is None
         assert any("skips its backlog" in each for each in promotion.warnings)
         assert pair.values(f"{name}.dead") == [b"1"]
+
+
+def test_promotion_erases_dead_letters_although_other_state_cannot_be_copied(tmp_path):
+    with running(tmp_path, target_config={}) as pair:
+        name = with_jobs_in_each_state(pair.there)
+        pair.there.set_cursor("mine", name, 0, 1)
+        pair.mirror(name, warn=lambda text: None)
+        until(lambda: f"{name}.dead" in pair.here.metadata().streams and pair.values(f"{name}.dead"))
+        pair.there.cluster.delete_message(f"{name}.dead", 0)
+        pair.here.cluster.promote(name, catch_up=MINUTE)
+        assert pair.values(f"{name}.dead") == []

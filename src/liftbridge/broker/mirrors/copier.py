@@ -44,6 +44,7 @@ from liftbridge.log import LogError
 from liftbridge.metadata.errors import MetadataError
 from liftbridge.metadata.model import SourceCheck
 from liftbridge.proto import api_pb2
+from liftbridge.reasons import Reason
 
 # The pause after a fault doubles from the first to the second time.
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 2.0
@@ -195,7 +196,7 @@ class Copier:
             try:
                 return (await call.receive())[1:]
             except RpcError as error:
-                if stop is not None and "before it starts" in error.message:
+                if stop is not None and error.reason == Reason.EMPTY_RANGE:
                     return None
                 raise
         raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "it does not answer a subscription")
@@ -234,10 +235,9 @@ class Copier:
                     return arrived
                 raise UnavailableError(StatusCode.UNAVAILABLE, "it has ended the subscription")
         except RpcError as error:
-            # Servers have one status for several ends, so only the text tells.
-            if "stop position is reached" in error.message:
+            if error.reason == Reason.STOP_REACHED:
                 await self._reach_stop(reading, removed=False)
-            elif "End of readonly partition" in error.message or error.message.endswith(" is paused"):
+            elif error.reason in (Reason.END_OF_READONLY, Reason.PARTITION_PAUSED):
                 await self._note_answer(reading.source, reading.look)
                 await trio.sleep(LOOK_SECONDS)
             else:

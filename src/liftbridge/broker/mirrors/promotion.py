@@ -120,8 +120,13 @@ class Promotion:
             seconds = max(LEADERS_TIMEOUT, deadline - trio.current_time())
             is_in_source = (mirror_of(self._current(stream)).followed or Followed()).dead_letters
             goals = await self._source_ends(dead) if goals and is_in_source else {}
-            if is_in_source and not result.problem:
-                await self._copy_state(dead, None)  # its settings and erasures
+            if is_in_source and (result.lasting or not result.problem):  # the source answers
+                last = await self._copy_state(dead, None)  # its settings and erasures
+                if last.problem and not last.lasting:
+                    warnings.append(
+                        f"{dead.name} may still have dead letters that were just erased in the source, so "
+                        f"repeat recent erasures here: {last.problem}"
+                    )
             # The login may be one that an older version has used, without rights on the dead letters.
             ends = await self._wait_for_ends(dead, goals, seconds, _STILL_COPIES, unless_refused=True)
             if any(end.refused for end in ends.values()):
