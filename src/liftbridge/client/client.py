@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, overload
 
 import anyio
 
@@ -33,6 +33,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.existing_stream import compare
 from liftbridge.client.filters import Filter
 from liftbridge.client.groups import Consumer
+from liftbridge.client.key_warnings import KeyWarnings
 from liftbridge.client.latest import Search
 from liftbridge.client.numbering import Producers
 from liftbridge.client.options import Options
@@ -65,6 +66,11 @@ from liftbridge.client.whole_stream import WholeStream
 from liftbridge.proto import api_pb2
 from liftbridge.stream_settings import SETTINGS
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    from liftbridge.client.publish_arguments import ToStream, ToSubject, WithAck
+
 # Metadata of `SetCursor`: the creationTimestamp of the stream that the position is in.
 CREATED = "liftbridge-stream-created"
 
@@ -82,6 +88,7 @@ class Client(TableCall, QueueMethods):
         self._router = router
         self._options = options
         self._producers = Producers()
+        self._key_warnings = KeyWarnings(router, options)
         self.cluster = Cluster(router, options)
         """The calls for those who operate a cluster."""
         self.partition_watch = PartitionWatch(router, options)
@@ -133,7 +140,7 @@ class Client(TableCall, QueueMethods):
                 other partitions, fewer replicas or other settings than asked for.
 
         The other arguments override the server's settings for this stream, None leaves them;
-        docs/configuration.md tells what they mean. Sizes are bytes.
+        docs/configuration.md tells what they mean. Sizes are bytes, and times are `timedelta`s.
 
         Returns:
             Whether it was created; False if it existed.
@@ -142,6 +149,7 @@ class Client(TableCall, QueueMethods):
             StreamExistsError: a stream of that name exists; with `exist_ok`, one that lacks a
                 subject. If an earlier attempt of this call was cut off, the text says so: that one may have
                 created it.
+            ValueError: a time is a bare number that is implausibly short as milliseconds.
             InvalidArgumentError: the server refuses name, subject or a setting.
             UnsupportedError: there are several subjects, and the server knows only streams with one.
         """
@@ -279,6 +287,16 @@ class Client(TableCall, QueueMethods):
 
     # -- publishing ------------------------------------------------------------------------------------
 
+    @overload
+    async def publish(
+        self, stream: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToStream]
+    ) -> Ack: ...
+
+    @overload
+    async def publish(
+        self, stream: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToStream]
+    ) -> Ack | None: ...
+
     @with_send_span("stream")
     async def publish(
         self,
@@ -301,7 +319,8 @@ class Client(TableCall, QueueMethods):
         Args:
             key: the key, for partitioners and compaction.
             headers: names and values that subscribers get.
-            partition: where it goes; None for what the partitioner says, 0 without one.
+            partition: where it goes; None for what the partitioner says. Without one it is 0, and a warning
+                is logged once if the message has a key and the stream has more partitions.
             partitioner: `by_key`, a `RoundRobin()`, or a function of your own.
             ack_policy: when it is acknowledged.
             expected_offset: the offset it must get, on streams with optimistic concurrency control; -1 for
@@ -343,6 +362,8 @@ class Client(TableCall, QueueMethods):
             )
         except TypeError as error:
             raise wrong_type(error, value, key, headers) from None
+        if key and partition is None and partitioner is None:
+            self._key_warnings.note(stream)
         options = self._options
         producer = None
         if ack_policy is not AckPolicy.NONE and await self._router.takes_numbers():
@@ -364,6 +385,16 @@ class Client(TableCall, QueueMethods):
         if producer is not None:
             self._producers.put_back(stream, chosen, producer, self._router.tasks.now())
         return ack
+
+    @overload
+    async def publish_to_subject(
+        self, subject: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToSubject]
+    ) -> Ack: ...
+
+    @overload
+    async def publish_to_subject(
+        self, subject: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToSubject]
+    ) -> Ack | None: ...
 
     @with_send_span("subject")
     async def publish_to_subject(
@@ -430,7 +461,7 @@ class Client(TableCall, QueueMethods):
 
         Args:
             ack_policy: for all messages.
-            partitioner: for messages that name no partition.
+            partitioner: for messages that name no partition, as in `publish`.
             max_in_flight: messages without an ack at a time; `send` waits for room.
             max_bytes: the same in bytes.
             ack_timeout: in seconds, `Options.ack_timeout` if None.
@@ -445,6 +476,7 @@ class Client(TableCall, QueueMethods):
             self._options,
             policy=ack_policy,
             partitioner=partitioner,
+            key_warnings=self._key_warnings,
             max_in_flight=max_in_flight,
             max_bytes=max_bytes,
             ack_timeout=ack_timeout or self._options.ack_timeout,
@@ -570,7 +602,7 @@ class Client(TableCall, QueueMethods):
         consumer_id: str | None = None,
         *,
         streams: Sequence[str],
-        start: StartPosition = "new",
+        start: StartPosition | None = None,
         checkpoint_interval: float = 5.0,
         handover: float = 0.5,
         subjects: Iterable[str] | None = None,
@@ -586,7 +618,8 @@ class Client(TableCall, QueueMethods):
             group: its id; the first member creates it.
             consumer_id: unique in the group, random if None.
             streams: what this member wants to read.
-            start: where a partition begins that the group has not read yet.
+            start: where a partition begins that the group has not read yet. The default is "new", with
+                a warning if the group skips messages because of it.
             checkpoint_interval: seconds between two checkpoints, 0 for none but the last.
             handover: seconds a new owner of a partition gives the old one to store how far it came.
             subjects, keys, headers: filters, as for `subscribe`. What they leave out counts as handled for

@@ -14,6 +14,7 @@ from typing import Any
 
 from liftbridge.client.cluster_calls import OperatorCalls, value_of
 from liftbridge.client.cluster_streams import requested
+from liftbridge.client.durations import milliseconds_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.stream_settings import SETTINGS
 
@@ -134,7 +135,7 @@ class MirrorCalls(OperatorCalls):
         Raises:
             RpcError: FAILED_PRECONDITION if the stream is no mirror, or a partition cannot be promoted.
         """
-        wait = 0 if catch_up is None else max(1, catch_up // timedelta(milliseconds=1))
+        wait = 0 if catch_up is None else max(1, milliseconds_of("catch_up", catch_up))
         request = cluster_pb2.PromoteMirrorRequest(stream=name, catch_up_ms=wait)
         timeout = timeout or max(self._options.timeout, _SERVER_SECONDS) + wait / 1000
         try:

@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from liftbridge.client.cluster_calls import OperatorCalls, Problem, value_of
+from liftbridge.client.durations import setting_milliseconds
 from liftbridge.client.stream_subjects import check_edited, edit_of_subjects, log_warnings, subjects_of
 from liftbridge.client.values import Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import cluster_pb2
@@ -297,9 +298,8 @@ class StreamCalls(OperatorCalls):
 def requested(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings among the arguments of a method that are not None, as messages have them."""
     found = {name: arguments[name] for name in SETTINGS if arguments.get(name) is not None}
-    # Times are rounded up: 0 would mean that there is no limit.
     return {
-        name: -(-value // _MILLISECOND) if isinstance(value, timedelta) else value
+        name: setting_milliseconds(SETTINGS[name], value) if SETTINGS[name].kind == "duration" else value
         for name, value in found.items()
     }
 

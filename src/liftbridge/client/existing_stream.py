@@ -79,6 +79,8 @@ async def _other_settings(name: str, cluster: Cluster, asked: Mapping[str, Any],
 
 
 def _same(actual: Any, asked: Any) -> bool:
-    if isinstance(asked, timedelta):
+    if isinstance(actual, timedelta):
+        if not isinstance(asked, timedelta):
+            asked = timedelta(milliseconds=max(int(asked), 0))
         return bool(abs(actual - asked) < timedelta(milliseconds=1))  # servers keep milliseconds
     return bool(actual == asked)

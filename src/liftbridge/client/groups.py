@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Protocol
@@ -34,6 +34,7 @@ import anyio.abc
 
 from liftbridge.client.background import protected
 from liftbridge.client.creation_times import CreationTimes
+from liftbridge.client.durations import check_seconds
 from liftbridge.client.errors import (
     ClientClosedError,
     ConsumerFencedError,
@@ -140,7 +141,7 @@ class Consumer:
         group: str,
         consumer: str,
         streams: Sequence[str],
-        start: StartPosition,
+        start: StartPosition | None,
         checkpoint_interval: float,
         handover: float,
         fetch_cursor: FetchCursor,
@@ -150,13 +151,20 @@ class Consumer:
     ) -> None:
         if not streams:
             raise ValueError("a consumer needs the names of streams: pass streams=[...]")
+        check_seconds("checkpoint_interval", checkpoint_interval)
+        check_seconds("handover", handover)
         self.group = group
         self.id = consumer
         self.missing = 0
         """How many messages were removed before this member could read them, by retention or a purge."""
         self._router = router
         self._options = options
-        self._start: StartPosition = start
+        self._start: StartPosition = "new" if start is None else start
+        self._start_is_default = start is None
+        # For the warning about the default start: the streams in which the group had no position, and their
+        # partitions in the first assignment. Later ones may have been read by other members.
+        self._unread_streams: set[str] = set()
+        self._unread: set[tuple[str, int]] = set()
         self._checkpoint_interval = checkpoint_interval
         self._handover = handover
         self._fetch_cursor = fetch_cursor
@@ -165,7 +173,7 @@ class Consumer:
         self._filter = only
         self._cursor_id = f"__group:{group}"
         self._membership = Membership(
-            router, options.timeout, group, consumer, list(names_of(streams)), start=_encoded(start)
+            router, options.timeout, group, consumer, list(names_of(streams)), start=_encoded(self._start)
         )
         self._created = CreationTimes(router)
         self._opening = anyio.CapacityLimiter(_PARTITIONS_AT_ONCE)
@@ -330,12 +338,37 @@ class Consumer:
                 tasks.start_soon(protected(heartbeats.show_life))
                 if self._checkpoint_interval > 0:
                     tasks.start_soon(protected(self._checkpoints))
+                if self._start_is_default:
+                    await self._find_unread_streams()
                 await self._poll(tasks, heartbeats)
         finally:
             self._asked.set()
             self._sender.close()
             with anyio.CancelScope(shield=True):
                 await heartbeats.stop()
+
+    async def _find_unread_streams(self) -> None:
+        """Note where the group has no position. The first heartbeat stores one for every partition."""
+        with suppress(LiftbridgeError):  # reading reports it
+            for stream in self._membership.streams:
+                if await self._fetch_cursor(self._cursor_id, stream, 0) == -1:
+                    self._unread_streams.add(stream)
+
+    def _warn_of_skipped(self, place: _Place, last: int) -> None:
+        """Warn once for each stream if the default start lies after its first message."""
+        self._unread.remove((place.stream, place.partition))
+        if last < 0:
+            return
+        self._unread = {key for key in self._unread if key[0] != place.stream}
+        logger.warning(
+            "group %r is new to stream %r and skips the messages that it has already (in partition %d, those "
+            'up to offset %d). Pass start="earliest" to read them with a new group, or start="new" to say '
+            "that this is meant; `liftbridge group reset` moves this group back",
+            self.group,
+            place.stream,
+            place.partition,
+            last,
+        )
 
     async def _checkpoints(self) -> None:
         while True:
@@ -395,6 +428,8 @@ class Consumer:
     # Partitions.
 
     def _apply(self, assigned: set[tuple[str, int]], tasks: anyio.abc.TaskGroup) -> None:
+        self._unread = {key for key in assigned if key in self._unread or key[0] in self._unread_streams}
+        self._unread_streams.clear()
         for key, place in list(self._places.items()):
             if key not in assigned:
                 tasks.start_soon(protected(self._hand_over), place)
@@ -504,6 +539,8 @@ class Consumer:
                 place.position.handled = messages.begin - 1 if messages.begin else FROM_OLDEST
                 await self._store(place)
                 last = messages.begin - 1
+            if (place.stream, place.partition) in self._unread:
+                self._warn_of_skipped(place, last)
             while True:
                 try:
                     progress = await messages.progress()

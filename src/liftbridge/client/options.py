@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
+from liftbridge.client.durations import check_seconds
+
 KIB = 1024
 MIB = 1024 * KIB
 
@@ -54,6 +56,7 @@ class Options:
 
     def __post_init__(self) -> None:
         for field in fields(self):
+            check_seconds(field.name, getattr(self, field.name))
             if field.type != "bool" and not getattr(self, field.name) > 0:
                 raise ValueError(f"{field.name} must be positive, not {getattr(self, field.name)!r}")
         if not 64 * KIB <= self.stream_window < 1 << 31:

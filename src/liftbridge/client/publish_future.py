@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator
-from typing import Any
+from typing import Any, TypeAlias
 
 import anyio
 
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
+
+Result: TypeAlias = "Ack | Any"
+"""An `Ack`, or None with `AckPolicy.NONE`. With `Any` in place of None, type checkers accept both
+`ack.offset` and a test for None."""
 
 
 class PublishFuture:
@@ -57,7 +61,7 @@ class PublishFuture:
         """Whether it is settled."""
         return self._event is True
 
-    def __await__(self) -> Generator[Any, Any, Ack | None]:
+    def __await__(self) -> Generator[Any, Any, Result]:
         return self._wait().__await__()
 
     async def _wait(self) -> Ack | None:

@@ -51,6 +51,7 @@ from liftbridge.client.errors import (
     TlsError,
     UnknownOutcomeError,
 )
+from liftbridge.client.key_warnings import KeyWarnings
 from liftbridge.client.leader_calls import LeaderCalls
 from liftbridge.client.numbering import FIELDS_SIZE, PartitionQueue, is_forgotten, lacks_earlier
 from liftbridge.client.options import Options
@@ -107,6 +108,7 @@ class Publisher:
         *,
         policy: AckPolicy,
         partitioner: Partitioner | None,
+        key_warnings: KeyWarnings,
         max_in_flight: int,
         max_bytes: int,
         ack_timeout: float,
@@ -121,6 +123,7 @@ class Publisher:
         self._options = options
         self._policy = policy
         self._partitioner = partitioner
+        self._key_warnings = key_warnings
         self._partitions = 0
         self._max_in_flight = max_in_flight
         self._max_bytes = max_bytes
@@ -189,7 +192,7 @@ class Publisher:
         if self._is_full():
             await self._wait_for_room()
         if partition is None:
-            partition = 0 if self._partitioner is None else await self._choose(key, value)
+            partition = await self._choose(key, value) if key or self._partitioner is not None else 0
         return self._enqueue(value, key, headers, partition, expected_offset)
 
     async def send_batch(self, messages: Iterable[bytes | Outgoing]) -> list[PublishFuture]:
@@ -213,7 +216,7 @@ class Publisher:
             else:
                 value, key, headers, partition = message, b"", None, None
             if partition is None:
-                partition = 0 if self._partitioner is None else await self._choose(key, value)
+                partition = await self._choose(key, value) if key or self._partitioner is not None else 0
             futures.append(self._enqueue(value, key, headers, partition, -1))
         return futures
 
@@ -263,9 +266,11 @@ class Publisher:
             await self._settled.wait()
 
     async def _choose(self, key: bytes, value: bytes) -> int:
+        if self._partitioner is None:
+            self._key_warnings.note(self._stream)
+            return 0
         if not self._partitions:
             self._partitions = len((await self._router.stream(self._stream)).partitions)
-        assert self._partitioner is not None
         chosen = self._partitioner(self._stream, key, value, self._partitions)
         return check_partition(chosen, self._partitions)
 

@@ -121,9 +121,10 @@ class Wanted:
     keep_paused: bool = False
 
     def __post_init__(self) -> None:
-        if isinstance(self.start, str) and self.start not in ("new", "earliest", "latest"):
+        exact = (int, datetime, Timestamp)  # a float, as from time.time(), is neither an offset nor a time
+        if not isinstance(self.start, exact) and self.start not in ("new", "earliest", "latest", None):
             raise ValueError(f'start is "new", "earliest", "latest", an offset or a time, not {self.start!r}')
-        if isinstance(self.stop, str) and self.stop != "latest":
+        if not isinstance(self.stop, exact) and self.stop not in ("latest", None):
             raise ValueError(f'stop is None, "latest", an offset or a time, not {self.stop!r}')
         for time in (self.start, self.stop):
             if isinstance(time, datetime):

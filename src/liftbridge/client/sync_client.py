@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
 from itertools import islice
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
 
 from liftbridge.client import client, cluster, groups, publish_future, publishing, subscription
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
@@ -26,7 +26,12 @@ from liftbridge.client.queues import sync as queues
 from liftbridge.client.queues.sync import Handler
 from liftbridge.client.sync_loop import EventLoop, Held
 from liftbridge.client.tracing import receiving
-from liftbridge.client.values import Ack, Message, Outgoing, Progress
+from liftbridge.client.values import Ack, AckPolicy, Message, Outgoing, Progress
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    from liftbridge.client.publish_arguments import ToStream, ToSubject, WithAck
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -118,7 +123,7 @@ class PublishFuture(_Facade[publish_future.PublishFuture]):
         """What went wrong, None if nothing did or it is not settled."""
         return self._original.error
 
-    def result(self) -> Ack | None:
+    def result(self) -> publish_future.Result:
         """Wait for the ack and return it; None with `AckPolicy.NONE`.
 
         Raises:
@@ -402,8 +407,6 @@ class Client(_Facade[client.Client]):
     metadata = _blocking(client.Client.metadata)
     stream = _blocking(client.Client.stream)
     partition = _blocking(client.Client.partition)
-    publish = _blocking(client.Client.publish)
-    publish_to_subject = _blocking(client.Client.publish_to_subject)
     publisher = _making(
         client.Client.publisher, lambda loop, block: _Block(loop, block, Publisher), "Block[Publisher]"
     )
@@ -416,6 +419,36 @@ class Client(_Facade[client.Client]):
     table = _blocking(client.Client.table)
     set_cursor = _blocking(client.Client.set_cursor)
     fetch_cursor = _blocking(client.Client.fetch_cursor)
+
+    if TYPE_CHECKING:  # the type of `_blocking` cannot carry overloads
+
+        @overload
+        def publish(
+            self, stream: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToStream]
+        ) -> Ack: ...
+
+        @overload
+        def publish(
+            self, stream: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToStream]
+        ) -> Ack | None: ...
+
+        def publish(self, *args: Any, **kwargs: Any) -> Ack | None: ...
+
+        @overload
+        def publish_to_subject(
+            self, subject: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToSubject]
+        ) -> Ack: ...
+
+        @overload
+        def publish_to_subject(
+            self, subject: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToSubject]
+        ) -> Ack | None: ...
+
+        def publish_to_subject(self, *args: Any, **kwargs: Any) -> Ack | None: ...
+
+    else:
+        publish = _blocking(client.Client.publish)
+        publish_to_subject = _blocking(client.Client.publish_to_subject)
 
     def work(
         self,

@@ -9,14 +9,20 @@ Tests: tests/client/test_client_calls.py.
 from __future__ import annotations
 
 import enum
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
+from functools import cache
 from typing import Any, Literal, NamedTuple
 
 from liftbridge.proto import api_pb2
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+# The years 2001 to 2096 in other units. As nanoseconds, these numbers lie in the first weeks of 1970.
+_OTHER_UNITS = {"seconds": 10**9, "milliseconds": 10**12, "microseconds": 10**15}
+
+logger = logging.getLogger("liftbridge.client")
 
 
 class AckPolicy(enum.IntEnum):
@@ -334,13 +340,28 @@ def nanoseconds_of(time: datetime | Timestamp) -> int:
 
     Raises:
         ValueError: a datetime without a time zone, which could be any time of a day.
+        TypeError: it is a bare number, whose unit nobody knows.
     """
     if isinstance(time, Timestamp):
+        for unit, least in _OTHER_UNITS.items():
+            if least <= time.nanoseconds < 4 * least:
+                _warn_of_unit(unit)
         return time.nanoseconds
+    if not isinstance(time, datetime):
+        raise TypeError(f"a time is a datetime with a time zone, or Timestamp(nanoseconds), not {time!r}")
     if time.tzinfo is None:
         raise ValueError(f"{time!r} has no time zone: use datetime.now(timezone.utc) or .astimezone()")
     past = time - _EPOCH
     return (past.days * 86_400 + past.seconds) * 1_000_000_000 + past.microseconds * 1_000
+
+
+@cache
+def _warn_of_unit(unit: str) -> None:
+    logger.warning(
+        "a Timestamp counts nanoseconds, so one that looks like %s since the epoch means a time in 1970; "
+        "pass a datetime, or nanoseconds as time.time_ns() returns them",
+        unit,
+    )
 
 
 def _events(entry: Any) -> EventTimestamps:

@@ -1,0 +1,163 @@
+"""Numbers without units, and defaults that surprise: the client refuses them or warns once."""
+
+import time
+from datetime import timedelta
+
+import anyio
+import pytest
+from calls import fresh
+from client_support import both_backends, run, take
+from harness import Server
+
+import liftbridge.client as lc
+from liftbridge.client import durations, sync, values
+from liftbridge.client.cluster_streams import requested
+from liftbridge.stream_settings import SETTINGS
+
+DURATIONS = [name for name, setting in SETTINGS.items() if setting.kind == "duration"]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("surprises"), {"cursors.stream.partitions": 1}) as server:
+        yield server
+
+
+@pytest.fixture
+def client(shared):
+    with sync.connect(shared.address) as connected:
+        yield connected
+
+
+@pytest.fixture(autouse=True)
+def nothing_was_warned_of():
+    durations._warn_once.cache_clear()
+    values._warn_of_unit.cache_clear()
+
+
+@pytest.mark.parametrize("name", DURATIONS)
+def test_duration_setting_refuses_short_numbers_and_warns_of_others(name, caplog):
+    with pytest.raises(ValueError, match=rf"{name}=120 .* 0.12 seconds.*timedelta\(seconds=120\)"):
+        requested({name: 120})
+    for wrong in (86400.0, "7d"):
+        with pytest.raises(TypeError, match=f"{name} is a timedelta"):
+            requested({name: wrong})
+    for meant, milliseconds in [(0, 0), (-1, -1), (timedelta(microseconds=1), 1)]:
+        assert requested({name: meant}) == {name: milliseconds}
+    assert not caplog.messages
+    assert requested({name: 86400}) == requested({name: 86400}) == {name: 86400}
+    (warning,) = caplog.messages
+    assert "86.4 seconds" in warning
+
+
+def test_every_call_with_settings_refuses_seconds_before_it_changes_anything(client):
+    client.create_stream(name := fresh())
+    for call in (
+        lambda **settings: client.create_stream(name + "2", **settings),
+        lambda **settings: client.cluster.edit_stream(name, **settings),
+        lambda **settings: client.cluster.create_mirror(name + "2", "source", **settings),
+    ):
+        with pytest.raises(ValueError, match="too short to be meant"):
+            call(retention_max_age=3600)
+    assert client.cluster.streams([name])[name].settings.own == set()
+    assert not client.metadata([name + "2"]).streams
+
+
+def test_number_of_milliseconds_equals_the_setting_that_it_made(client, caplog):
+    for created in (True, False):
+        assert client.create_stream("numbered", retention_max_age=3_600_000, exist_ok=True) is created
+    assert client.cluster.streams(["numbered"])["numbered"].settings.retention_max_age == timedelta(hours=1)
+    assert len(caplog.messages) == 1
+
+
+def test_other_times_of_the_wrong_type_are_refused(client):
+    client.create_stream(name := fresh())
+    second = timedelta(seconds=1)
+    with pytest.raises(TypeError, match=r"catch_up is a timedelta.*seconds=30"):
+        client.cluster.promote(name, catch_up=30)
+    with pytest.raises(TypeError, match="a time is a datetime"):
+        client.cluster.purge_stream(name, before_time=time.time())
+    with pytest.raises(TypeError, match="retry_timeout is a number of seconds"):
+        lc.Options(retry_timeout=second)
+    for argument in ("handover", "checkpoint_interval"):
+        with pytest.raises(TypeError, match=f"{argument} is a number of seconds"):
+            client.consumer("group", streams=[name], **{argument: second}).__enter__()
+    for wrong in (time.time(), second):
+        for position in ("start", "stop"):
+            with pytest.raises(ValueError, match=position):
+                client.subscribe(name, **{position: wrong})
+
+
+def test_timestamp_in_seconds_gets_a_warning(caplog):
+    for meant in (0, 5, time.time_ns()):
+        lc.delayed(lc.Timestamp(meant))
+    assert not caplog.messages
+    for _ in range(2):
+        lc.delayed(lc.Timestamp(int(time.time())))
+    (warning,) = caplog.messages
+    assert "looks like seconds" in warning
+
+
+async def publish_alone(client, name, **arguments):
+    await client.publish(name, b"", **arguments)
+
+
+async def publish_in_flight(client, name, partitioner=None, **arguments):
+    async with client.publisher(name, partitioner=partitioner) as publisher:
+        await publisher.send(b"", **arguments)
+
+
+async def publish_batch(client, name, partitioner=None, **arguments):
+    async with client.publisher(name, partitioner=partitioner) as publisher:
+        await publisher.send_batch([lc.Outgoing(b"", **arguments)])
+
+
+@pytest.mark.parametrize("publish", [publish_alone, publish_in_flight, publish_batch])
+def test_keys_that_all_go_to_partition_0_get_one_warning(shared, publish, caplog):
+    meant, growing = fresh(), fresh()
+
+    async def scenario():
+        async with lc.connect(shared.address, options=lc.Options(metadata_interval=0.001)) as client:
+            await client.create_stream(meant, partitions=2)
+            await client.create_stream(growing)
+            await publish(client, meant)
+            await publish(client, meant, key=b"ann", partition=0)
+            await publish(client, meant, key=b"ann", partitioner=lc.by_key)
+            await publish(client, growing, key=b"ann")
+            await client.cluster.add_partitions(growing, 3)
+            while not caplog.messages:
+                await publish(client, growing, key=b"ann")
+            await anyio.sleep(0.02)  # longer than the interval of the check
+            await publish(client, growing, key=b"bob")
+            await client.stream(growing)
+
+    run("asyncio", scenario)
+    (warning,) = caplog.messages
+    assert f"{growing!r} have keys, but all go to partition 0 of 3" in warning
+
+
+@both_backends
+def test_new_group_that_skips_messages_gets_one_warning(shared, backend, caplog):
+    name, group = fresh(), fresh("group")
+
+    async def read_one_of_each_partition(client, group, **start):
+        async with client.consumer(group, streams=[name], handover=0.01, **start) as messages:
+            for partition in range(3):
+                await client.publish(name, b"later", partition=partition)
+            seen = set()
+            while len(seen) < 3:
+                seen.add((await take(messages, 1))[0].partition)
+
+    async def scenario():
+        async with lc.connect(shared.address) as client:
+            await client.create_stream(name, partitions=3)
+            await read_one_of_each_partition(client, group)  # the stream is empty
+            await read_one_of_each_partition(client, group)  # the group is not new
+            await read_one_of_each_partition(client, fresh("group"), start="new")
+            assert not caplog.messages
+            await read_one_of_each_partition(client, fresh("group"))
+
+    run(backend, scenario)
+    (warning,) = caplog.messages
+    assert "up to offset 2" in warning
+    assert 'start="earliest"' in warning
