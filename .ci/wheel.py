@@ -2,8 +2,8 @@
 
 The wheel is built from the source distribution, so one that misses a file does not pass. The trial is what
 a user does first: install, start a server with its embedded NATS server, create a stream, publish, read it
-back, stop it with SIGTERM. All ports are chosen by the system, and the server's own log says which. Both
-files end up in dist/.
+back, stop it with SIGTERM. All ports are chosen by the system, and the server's own log says which. Then
+`client_wheel.py` builds liftbridge-client and tries it against that server. All files end up in dist/.
 """
 
 from __future__ import annotations
@@ -181,6 +181,7 @@ def main() -> None:
     scratch = Path(tempfile.mkdtemp(prefix="liftbridge-wheel-"))
     try:
         try_wheel(wheel, scratch)
+        run(sys.executable, ROOT / ".ci" / "client_wheel.py", scratch / "env" / "bin" / "liftbridge")
     finally:
         shutil.rmtree(scratch)
     print(f"{sdist.name} and {wheel.name} are good: {DIST}")

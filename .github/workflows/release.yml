@@ -1,4 +1,4 @@
-# A tag such as v1.2.3 publishes the wheels, the container image and the Debian packages of this version.
+# A tag such as v1.2.3 publishes the wheels, the client, the container image and the Debian packages of this version.
 name: release
 
 on:
@@ -55,7 +55,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          pattern: "{wheels-*,sdist}"
+          pattern: "{wheels-*,sdist,client}"
           path: dist
           merge-multiple: true
       - uses: actions/download-artifact@v4
@@ -66,7 +66,7 @@ jobs:
           subject-path: dist/*
       - uses: actions/attest-sbom@v3
         with:
-          subject-path: dist/*
+          subject-path: dist/liftbridge-*
           sbom-path: liftbridge.cdx.json
       # It adds the attestations of PyPI itself (PEP 740).
       - uses: pypa/gh-action-pypi-publish@v1.13.0

@@ -24,6 +24,9 @@ jobs:
         with:
           python-version: "3.12"
       - run: make check
+      - run: npm install --global pyright
+      - run: .venv/bin/pip install --group test
+      - run: .venv/bin/python -m pytest tests/client/test_client_types.py
 
   test:
     name: Python ${{ matrix.python }} on ${{ matrix.os }}

@@ -3,7 +3,7 @@ name: wheels
 on:
   workflow_call: # by release.yml
   pull_request:
-    paths: [setup.py, pyproject.toml, MANIFEST.in, ".github/workflows/wheels.yml", "src/**/*.pyx", "src/**/*.h"]
+    paths: [setup.py, pyproject.toml, MANIFEST.in, "client/**", ".github/workflows/wheels.yml", "src/**/*.pyx", "src/**/*.h"]
   workflow_dispatch:
 
 permissions:
@@ -59,5 +59,38 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: sdist
-          path: dist/*.tar.gz
+          path: dist/liftbridge-*.tar.gz
           if-no-files-found: error
+
+  client:
+    name: liftbridge-client
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      # The job `sdist` tries the same files against a server.
+      - run: pipx run build==1.3.0 --outdir dist client
+      - uses: actions/upload-artifact@v4
+        with:
+          name: client
+          path: dist/*
+          if-no-files-found: error
+
+  client-on-windows:
+    name: liftbridge-client on Windows
+    runs-on: windows-2025
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: pip install ./client
+      - run: python -c "from liftbridge.client.sync import connect"

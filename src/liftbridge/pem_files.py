@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from os import PathLike
 from pathlib import Path
+from typing import NamedTuple
 
 from liftbridge.user_text import TextError, decode
 
@@ -55,13 +56,9 @@ def load_pair(
 
 def in_order(text: str) -> str:
     """Return the content of a file with the certificate of the server before those that have issued it."""
-    from cryptography import x509  # it takes longer to load than most commands need
-
     blocks = _CERTIFICATE.findall(text)
-    if len(blocks) < 2:
-        return text
     try:
-        found = [x509.load_pem_x509_certificate(block.encode()) for block in blocks]
+        found = [_Certificate(block, *_names(block)) for block in blocks]
     except ValueError:
         return text
     issuers = {each.issuer for each in found if each.issuer != each.subject}
@@ -74,7 +71,37 @@ def in_order(text: str) -> str:
         ordered.append(following[0])
         rest.remove(following[0])
     others = _CERTIFICATE.sub("", text)  # such as a key
-    return "\n".join([*(blocks[found.index(each)] for each in ordered + rest), others])
+    return "\n".join([*(each.block for each in ordered + rest), others])
+
+
+class _Certificate(NamedTuple):
+    block: str
+    issuer: bytes
+    subject: bytes
+
+
+def _names(block: str) -> tuple[bytes, bytes]:
+    """Return the encoded issuer and subject of a certificate (RFC 5280, section 4.1). Raises ValueError.
+
+    `ssl` cannot tell them, and liftbridge-client does not depend on cryptography.
+    """
+    (certificate,) = _elements(ssl.PEM_cert_to_DER_cert(block), 1)
+    (signed,) = _elements(certificate, 1)
+    has_version = signed.startswith(b"\xa0")
+    *_, issuer, _validity, subject = _elements(signed, 6 if has_version else 5)
+    return issuer, subject
+
+
+def _elements(der: bytes, count: int) -> Iterator[bytes]:
+    """Yield the contents of the first elements of DER. Raises ValueError if there are fewer."""
+    for _ in range(count):
+        _tag, size = der[:2]
+        begin = 2
+        if size > 0x80:  # so many further bytes hold the size
+            begin += size - 0x80
+            size = int.from_bytes(der[2:begin], "big")
+        yield der[begin : begin + size]
+        der = der[begin + size :]
 
 
 def read_certificates(file: str | PathLike[str]) -> bytes:
@@ -117,7 +144,6 @@ def _readable(file: str | PathLike[str], correct: Callable[[str], str]) -> Itera
             memory.flush()
             yield f"/proc/self/fd/{descriptor}"
         return
-    with tempfile.NamedTemporaryFile("wb") as temporary:
-        temporary.write(corrected.encode())
-        temporary.flush()
-        yield temporary.name
+    with tempfile.TemporaryDirectory() as directory:  # Windows lets nobody else open a NamedTemporaryFile
+        (temporary := Path(directory, "corrected.pem")).write_bytes(corrected.encode())
+        yield temporary

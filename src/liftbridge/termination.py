@@ -32,6 +32,8 @@ def interrupt_on(*signals: int) -> None:
     """Let signals do what Ctrl-C does. Those that are ignored stay so."""
     if signal.getsignal(signal.SIGINT) in (signal.SIG_IGN, signal.SIG_DFL):
         if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+            if not hasattr(signal, "pthread_sigmask"):  # Windows, where no other program sends these signals
+                return
             # An event loop handles interrupts only if SIGINT has its usual handler. Blocked, the signal
             # itself does not arrive.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})

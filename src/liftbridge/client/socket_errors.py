@@ -8,6 +8,7 @@ Tests: tests/cli/test_cli_connection.py.
 
 from __future__ import annotations
 
+import errno
 import os
 import ssl
 
@@ -44,7 +45,7 @@ def other_protocol(received: bytes) -> str:
 
 
 def words(error: BaseException) -> str:
-    """What an error of a socket says; anyio hides the words of the system in its causes."""
+    """What an error of a socket says; libraries hide the words of the system in its causes."""
     found = type(error).__name__
     cause: BaseException | None = error
     while cause is not None:
@@ -53,6 +54,8 @@ def words(error: BaseException) -> str:
         if isinstance(cause, OSError) and cause.errno:
             # asyncio and Trio put words of their own in front of those of the system.
             found = os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
+            if found.startswith("Unknown error"):  # as for all errors of sockets on Windows
+                found = errno.errorcode.get(cause.errno, str(cause))
         elif str(cause):
             found = str(cause)
         inner = getattr(cause, "exceptions", None)

@@ -27,9 +27,9 @@ from contextlib import closing
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
-from liftbridge._table import FilterRules, Rows, close_streams, stream_capsule
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.table_columns import Column, columns_of, has_unknown_types
+from liftbridge.client.table_core import FilterRules, Rows, close_streams, stream_capsule
 from liftbridge.client.table_inference import Shape
 from liftbridge.client.table_misfits import Misfit, misfits_of, python_advice
 from liftbridge.client.table_query import Query

@@ -74,6 +74,7 @@ class TableCall:
             NotFoundError: there is no such stream or partition.
             PartitionPausedError: a partition is paused, and `resume` is False.
             ValueError, TypeError: an argument makes no sense.
+            ModuleNotFoundError: only liftbridge-client is installed, not the full package.
         """
         arguments = {name: given for name, given in locals().items() if name not in _NOT_OF_QUERIES}
         from liftbridge.client.table_query import Query

@@ -9,8 +9,8 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from liftbridge._table import Rows
 from liftbridge.client.table_columns import RAW_VALUE, Column, schema_of
+from liftbridge.client.table_core import Rows
 
 NO_OBJECT = "(no JSON object)"
 OTHER_FIELDS = "(other fields)"

@@ -27,7 +27,6 @@ import anyio.from_thread
 import anyio.to_thread
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
-from liftbridge._table import Span
 from liftbridge.client.connection import Call
 from liftbridge.client.errors import (
     DeadlineExceededError,
@@ -47,6 +46,7 @@ from liftbridge.client.routing import Pauses, Router
 from liftbridge.client.subscription import TRANSIENT, Subscription, Wanted, leader_info, logger
 from liftbridge.client.sync_loop import EventLoop, Held
 from liftbridge.client.table import BATCH_SECONDS, Piece, Table, TableError
+from liftbridge.client.table_core import Span
 from liftbridge.client.table_query import EARLIEST, Query
 from liftbridge.client.values import Gap, StreamInfo
 from liftbridge.grpc_messages import message_frame

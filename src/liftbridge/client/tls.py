@@ -87,7 +87,8 @@ class PassPhrase:
 
     def _asked(self) -> str:
         try:
-            os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+            terminal = "CONIN$" if os.name == "nt" else "/dev/tty"
+            os.close(os.open(terminal, os.O_RDWR | getattr(os, "O_NOCTTY", 0)))
         except OSError:
             text = (
                 f"the key in {fspath(self._file)} has a pass phrase, and there is no terminal to ask for it; "

@@ -1,7 +1,8 @@
 """Raises an exception in a synchronous handler that has run out of time.
 
-The main thread gets a signal, which also ends most blocking system calls. Another thread gets an asynchronous
-exception, which Python raises only when the current call of C code returns. A greenlet of gevent is killed.
+The main thread gets a signal, which also ends most blocking system calls. Another thread, and any on Windows,
+gets an asynchronous exception, which Python raises only when the current call of C code returns. A greenlet
+of gevent is killed.
 
 Invariant: the exception is raised only within `Interrupter.call`.
 
@@ -21,7 +22,8 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-_SIGNAL = signal.SIGVTALRM  # unlike SIGALRM, it is rarely used by programs and their libraries
+# Unlike SIGALRM, it is rarely used by programs and their libraries. Windows has neither.
+_SIGNAL: int = getattr(signal, "SIGVTALRM", 0)
 
 
 class HandlerInterrupted(BaseException):
@@ -44,13 +46,13 @@ class Interrupter:
             gevent = sys.modules["gevent"]
             self._deliver = partial(gevent.kill, gevent.getcurrent(), HandlerInterrupted)
         elif threading.current_thread() is threading.main_thread() and (
-            signal.getsignal(_SIGNAL) is signal.SIG_DFL
+            _SIGNAL and signal.getsignal(_SIGNAL) is signal.SIG_DFL
         ):
             signal.signal(_SIGNAL, self._on_signal)
             self._deliver = partial(os.kill, os.getpid(), _SIGNAL)
 
     def __exit__(self, *_: object) -> None:
-        if signal.getsignal(_SIGNAL) == self._on_signal:
+        if _SIGNAL and signal.getsignal(_SIGNAL) == self._on_signal:
             # Ignoring the signal discards a pending one, which would otherwise end the process.
             signal.signal(_SIGNAL, signal.SIG_IGN)
             signal.signal(_SIGNAL, signal.SIG_DFL)
