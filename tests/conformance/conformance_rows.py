@@ -192,7 +192,9 @@ PUBLISHING = _area(
         "Partitioners",
         "1.0",
         "by key, round robin, custom",
-        "part of clients: `tests/client/test_client_partitioners.py`",
+        "part of clients: `tests/client/test_client_partitioners.py`; the partition -2 lets the "
+        "server [choose by key](networking.md#choosing-the-partition-by-key), where the original has "
+        "`NOT_FOUND`",
     ),
 )
 

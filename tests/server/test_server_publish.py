@@ -30,6 +30,7 @@ from lonely_leader import create_uncommitted
 from nats_connections import reload
 
 from liftbridge import client as lc
+from liftbridge.client.partitioners import partition_of_key
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Ack, Message, PublishAsyncError, PublishRequest, PublishToSubjectRequest
 
@@ -893,3 +894,21 @@ def _number_of_waiting_acks_is_limited(api, lonely):
     answers.cancel()
     assert publish(api, other).offset == 0
     assert partition_metadata(api, lonely).highWatermark == -1
+
+
+def test_server_chooses_the_partition_by_key(api):
+    s, by_key = create(api, partitions=7), PublishRequest.PARTITION_BY_KEY
+    keys = [b"", b"123456789", bytes(range(256)), *(b"key %d" % number for number in range(60))]
+    requests = [PublishRequest(stream=s, partition=by_key, key=key, correlationId=key.hex()) for key in keys]
+    expected = {key.hex(): partition_of_key(key, 7) for key in keys}
+    assert expected[b"123456789".hex()] == 3421780262 % 7
+    api.PauseStream(api_pb2.PauseStreamRequest(name=s), timeout=TIMEOUT)  # the chosen one is resumed
+    streamed = api.PublishAsync(iter(requests), timeout=TIMEOUT)
+    assert {each.ack.correlationId: each.partition for each in streamed} == expected
+    unary = [api.Publish(request, timeout=TIMEOUT) for request in requests]
+    assert {each.ack.correlationId: each.partition for each in unary} == expected
+    for partition in range(7):
+        stored = [each.key for each in read_all(api, s, partition)]
+        assert stored == 2 * [key for key in keys if expected[key.hex()] == partition]
+    with refused(grpc.StatusCode.INVALID_ARGUMENT, "has to name its partition"):
+        publish(api, s, partition=by_key, producer=1)

@@ -276,6 +276,14 @@ cdef class PublishCall(Intake):
         route = <StreamRoute> found
         if route.internal:
             return self.refuse(request, ERROR_PERMISSION_DENIED, b"only servers publish to this stream")
+        if request.partition == PARTITION_BY_KEY:
+            if request.numbered.producer:
+                return self.refuse(
+                    request, ERROR_BAD_REQUEST,
+                    b"a message with a producer number has to name its partition, because the numbers count per "
+                    b"partition; with PARTITION_BY_KEY, use the header Nats-Msg-Id instead",
+                )
+            choose_partition(request, route.partitions)
         if request.partition < 0 or request.partition >= route.partitions:
             return self.refuse(request, ERROR_NOT_FOUND, b"no such partition")
         flags = route.flags[request.partition] if route.flags != NULL else 0
@@ -456,10 +464,7 @@ cdef class PublishCall(Intake):
         self.sent = route
         self.number = layout.stream
         if layout.waits:
-            self.unacked.add(
-                request.correlation, request.correlation_length, layout.stream, <int> request.partition,
-                0 if direct else length,
-            )
+            self.unacked.add(request, layout.stream, 0 if direct else length)
         if direct:
             self.table.copies.added()
             sink.ttl = TTL_NONE
@@ -610,6 +615,8 @@ cdef class PublishCall(Intake):
         cdef uint64_t error = ACK_OK
         cdef Field field
         cdef Bytes* b = &self.answers
+        cdef SentMessage* sent = self.unacked.find(message)
+        cdef uint64_t chosen = sent.partition if sent != NULL and sent.by_key else 0
         while p < end:
             p = get_field(p, end, &field)
             if p == NULL:
@@ -641,6 +648,8 @@ cdef class PublishCall(Intake):
         if self.unary:
             correlation_length = 0  # it is only in the ack
         size = 1 + varint_size(length) + length + field_size(correlation_length)
+        if chosen:
+            size += varint_size(CHOSEN_PARTITION_FIELD << 3) + varint_size(chosen)
         if bytes_reserve(b, GRPC_PREFIX + size) < 0:
             return out_of_memory()
         put_grpc_prefix(b, size)
@@ -648,6 +657,9 @@ cdef class PublishCall(Intake):
         put_varint(b, length)
         put(b, ack, length)
         put_field(b, 3, correlation, correlation_length)
+        if chosen:
+            put_varint(b, CHOSEN_PARTITION_FIELD << 3)
+            put_varint(b, chosen)
         return ACK_ANSWERED
 
     cdef int put_negative(

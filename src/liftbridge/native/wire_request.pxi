@@ -1,4 +1,11 @@
-# Decodes publish requests. Included by _wire.pyx.
+# Decodes publish requests, and chooses their partitions by key. Included by _wire.pyx.
+
+from zlib import crc32
+
+cdef enum:
+    PARTITION_BY_KEY = -2
+    CHOSEN_PARTITION_FIELD = 1080  # of PublishResponse
+
 
 cdef struct Request:
     const uint8_t* start       # of the serialized request
@@ -12,6 +19,7 @@ cdef struct Request:
     const uint8_t* correlation
     size_t correlation_length
     int64_t partition
+    bint by_key                # the server has chosen `partition`
     int64_t policy
     int64_t expected_offset
     size_t headers_size        # all entries with tags and lengths
@@ -63,6 +71,14 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, Request* request) 
                 request.expected_offset = <int64_t> field.value
         elif field.number >= PRODUCER_FIELD:
             get_numbered(&field, &request.numbered)
+    return 0
+
+
+cdef int choose_partition(Request* request, uint32_t partitions) except -1:
+    """Choose as client/partitioners.py and go-liftbridge do."""
+    cdef uint32_t checksum = crc32(request.key[:request.key_length])
+    request.partition = checksum % partitions
+    request.by_key = True
     return 0
 
 

@@ -6,6 +6,7 @@ cdef struct SentMessage:
     bint waits
     uint32_t stream     # the number of the stream in the call
     int partition
+    bint by_key         # whether the server has chosen it
     size_t size         # of its envelope; 0 if it was stored directly, so that NATS cannot refuse it
 
 
@@ -35,9 +36,7 @@ cdef class Unacked:
         """The number of the next message."""
         return self.first + (self.count - self.head)
 
-    cdef int add(
-        self, const uint8_t* correlation, size_t length, size_t stream, int partition, size_t size,
-    ) except -1:
+    cdef int add(self, const Request* request, size_t stream, size_t size) except -1:
         """Add the next message."""
         cdef SentMessage* grown
         cdef SentMessage* message
@@ -58,16 +57,17 @@ cdef class Unacked:
                     raise MemoryError
                 self.messages = grown
                 self.capacity = capacity
-        if bytes_reserve(&self.correlations, length) < 0:
+        if bytes_reserve(&self.correlations, request.correlation_length) < 0:
             raise MemoryError
         message = &self.messages[self.count]
         message.correlation = self.base + self.correlations.length
-        message.length = <uint32_t> length
+        message.length = <uint32_t> request.correlation_length
         message.waits = True
         message.stream = <uint32_t> stream
-        message.partition = partition
+        message.partition = <int> request.partition
+        message.by_key = request.by_key
         message.size = size
-        put(&self.correlations, correlation, length)
+        put(&self.correlations, request.correlation, request.correlation_length)
         self.count += 1
         self.waiting += 1
         return 0

@@ -375,6 +375,12 @@ class PartitionMetadata(_message.Message):
 
 class PublishRequest(_message.Message):
     __slots__ = ("key", "value", "stream", "partition", "headers", "ackInbox", "correlationId", "ackPolicy", "expectedOffset", "producer", "number", "unacked", "age")
+    class Partitioning(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        PARTITION_ZERO: _ClassVar[PublishRequest.Partitioning]
+        PARTITION_BY_KEY: _ClassVar[PublishRequest.Partitioning]
+    PARTITION_ZERO: PublishRequest.Partitioning
+    PARTITION_BY_KEY: PublishRequest.Partitioning
     class HeadersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -439,16 +445,18 @@ class PublishAsyncError(_message.Message):
     def __init__(self, code: _Optional[_Union[PublishAsyncError.Code, str]] = ..., message: _Optional[str] = ..., reasonCode: _Optional[str] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
-    __slots__ = ("ack", "asyncError", "correlationId", "delay")
+    __slots__ = ("ack", "asyncError", "correlationId", "delay", "partition")
     ACK_FIELD_NUMBER: _ClassVar[int]
     ASYNCERROR_FIELD_NUMBER: _ClassVar[int]
     CORRELATIONID_FIELD_NUMBER: _ClassVar[int]
     DELAY_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
     ack: Ack
     asyncError: PublishAsyncError
     correlationId: str
     delay: PublishDelay
-    def __init__(self, ack: _Optional[_Union[Ack, _Mapping]] = ..., asyncError: _Optional[_Union[PublishAsyncError, _Mapping]] = ..., correlationId: _Optional[str] = ..., delay: _Optional[_Union[PublishDelay, _Mapping]] = ...) -> None: ...
+    partition: int
+    def __init__(self, ack: _Optional[_Union[Ack, _Mapping]] = ..., asyncError: _Optional[_Union[PublishAsyncError, _Mapping]] = ..., correlationId: _Optional[str] = ..., delay: _Optional[_Union[PublishDelay, _Mapping]] = ..., partition: _Optional[int] = ...) -> None: ...
 
 class PublishDelay(_message.Message):
     __slots__ = ("reason", "correlationId")

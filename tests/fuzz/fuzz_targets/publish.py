@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 
 from fuzz_targets.script import Script, pieces, written
 from liftbridge._wire import AckRouter, Obstacle, Outgoing, RouteTable, StreamRoute, Turn, whole_messages
+from liftbridge.client.partitioners import partition_of_key
 from liftbridge.proto import api_pb2
 
 INSTRUMENTED = ()
@@ -20,11 +21,12 @@ MAX_LENGTH = 2048
 WORDS = (
     b"\0\0\0\0", b"orders", b"strict", b"closed", b"\x1a\6orders", b"\x1a\6strict", b"\x1a\6closed",
     b"\x12\1v", b"\x0a\1k", b"\x20\1", b"\x2a\6\n\1h\x12\1v", b"\x3a\1c", b"\x40\1", b"\x40\2", b"\x48\1",
-    b"\x0b\x0c", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\1",
+    b"\x0b\x0c", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\1", b"\x20\xfe\xff\xff\xff\x0f",
 )  # fmt: skip
 
 MAX_MESSAGE = 1 << 20
 RAW, FRAMED = range(2)
+PARTITIONS = {"orders": 3, "strict": 1, "closed": 2}
 
 
 def frame(message: bytes) -> bytes:
@@ -59,9 +61,11 @@ def routes() -> RouteTable:
 
 def expectation(request: api_pb2.PublishRequest, connected: bool) -> str:
     """The text of the refusal, "" for none, "wait" for a partition that is waited for."""
-    partitions = {"orders": 3, "strict": 1, "closed": 2}.get(request.stream, 0)
+    partitions = PARTITIONS.get(request.stream, 0)
     if not partitions:
         return "no such stream"
+    if request.partition == request.PARTITION_BY_KEY:
+        return "a message with a producer number"
     if not 0 <= request.partition < partitions:
         return "no such partition"
     if request.stream == "closed" and request.partition == 0:
@@ -182,6 +186,9 @@ def check(wire: bytes, options: int, refused: bool, sent: list, answers: list, o
 
 def judge(request: api_pb2.PublishRequest, options: int, sent, answers) -> int:
     """One request; returns how many acks it waits for."""
+    partitions = PARTITIONS.get(request.stream)
+    if partitions and request.partition == request.PARTITION_BY_KEY and not request.producer:
+        request.partition = partition_of_key(request.key, partitions)
     reason = expectation(request, not options & 2)
     if options & 4 and request.stream == "strict":
         reason = "not allowed"
@@ -190,7 +197,7 @@ def judge(request: api_pb2.PublishRequest, options: int, sent, answers) -> int:
     if not reason:
         return check_sent(request, next(sent))
     answer = next(answers)
-    assert answer.asyncError.message.partition(":")[0] == ("waited in vain" if reason == "wait" else reason)
+    assert answer.asyncError.message.startswith("waited in vain" if reason == "wait" else reason)
     assert answer.correlationId == request.correlationId and answer.HasField("ack")
     return 0
 
