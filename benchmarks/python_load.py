@@ -95,6 +95,9 @@ async def main(options: argparse.Namespace) -> None:
             await loads[0].create(f"s{number}")
         if options.mode == "replay":
             await loads[0].pipeline(names[:each], value)
+        else:  # connections and routes are set up on demand
+            for load in loads:
+                await load.wait(sorted(set(names)), value)
         print("ready", flush=True)
         await asyncio.to_thread(sys.stdin.readline)
         runs = [getattr(load, options.mode)(names[first:][:each], value) for first, load in enumerate(loads)]

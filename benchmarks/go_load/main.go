@@ -121,7 +121,7 @@ func connect() client {
 		config.RootCAs.AppendCertsFromPEM(must(os.ReadFile(*secrets + "/ca.pem")))
 	}
 	if *system == "liftbridge" {
-		return liftbridgeClient{must(lift.Connect([]string{*address}, lift.TLSConfig(config)))}
+		return liftbridgeClient{must(lift.Connect([]string{*address}, lift.TLSConfig(config), lift.AckWaitTime(time.Minute)))}
 	}
 	var options []nats.Option
 	if config != nil {
@@ -168,6 +168,11 @@ func main() {
 	}
 	if *mode == "replay" {
 		run(connected[0], "pipeline", 0, each)
+	} else {
+		// Connections to leaders and between replicas are opened on demand.
+		for number, c := range connected {
+			run(c, "wait", number, max(3, *streams / *clients))
+		}
 	}
 	fmt.Println("ready")
 	must(bufio.NewReader(os.Stdin).ReadString('\n'))
