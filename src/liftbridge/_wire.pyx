@@ -15,7 +15,7 @@ The parts are in files of their own, which are included below:
 * `reason_code` gives negative acks their machine-readable reason.
 * `Meter` charges such requests to quotas.
 * `DirectPath` lets a leader store such requests without NATS, and `CopyQueue` has their copies for NATS.
-* `Rounds` calls the readers of sockets. `Turn` and `Outgoing` send what they have caused.
+* `EpollLoop` calls the readers of sockets. `SocketCore` reads and writes one, and `Turn` flushes its `SendBuffer`.
 * `RequestReader` reads the HTTP/2 frames of clients, `CallStream` answers, and `data_frames` encodes DATA frames.
 
 Invariants:
@@ -31,6 +31,8 @@ length, flags, type, and a CRC-32C if flag bit 0 is set.
 
 import os
 import time
+from mmap import mmap
+from ssl import SSLWantReadError
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
@@ -98,6 +100,7 @@ class ProtocolError(Exception):
 
 include "native/wire_bytes.pxi"
 include "native/wire_turn.pxi"
+include "native/wire_socket.pxi"
 include "native/wire_poll.pxi"
 include "native/wire_reasons.pxi"
 include "native/wire_ttl.pxi"

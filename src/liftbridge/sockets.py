@@ -1,142 +1,164 @@
-"""Reads from sockets when data is available, and sends what one turn of the event loop has written.
+"""The connection class of the server. Clients, NATS and replication all use it, with or without TLS.
 
-While a reader handles received data, a `Turn` collects everything that it sends, and sends it at the end
-(`native/wire_turn.pxi`). The task of a `SocketWriter` sends the rest.
+A `SocketConnection` owns a socket, its TLS session and its send buffer. The poller calls it when the socket
+is readable, or writable after it was full, so no task runs while data flows (docs/fast-path.md). The system
+calls and the encryption are in `native/wire_socket.pxi`.
 
-Trio's streams try to read first and then wait. That first attempt nearly always fails, because the previous
-read has emptied the socket. So `receive` waits until the socket is readable, and then reads.
+Invariants:
+* Nothing blocks on a peer. What a socket refuses waits in memory, and the writers limit how much that is.
+* Errors of the socket and of TLS are raised by `read`, as OSError, after all data that came before them.
+* One task reads at a time, and `close` is called after it has finished.
 
-Invariants: data is sent in order. A turn sends nothing while the writer's task is sending.
-
-Tests: tests/rpc/test_rpc_writer.py.
+Tests: tests/rpc/test_sockets.py.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
 
 import trio
 
-from liftbridge._wire import MAX_TURN_BYTES, Outgoing, Turn
+from liftbridge._wire import SendBuffer, SocketCore, Turn
+from liftbridge.poller import read_ready, when_writable
 
-__all__ = ["MAX_TURN_BYTES", "BROKEN", "SocketWriter", "Turn", "receive", "why_broken"]
-
-_WORTH_A_SEND = 32 * 1024  # bytes for which a system call is cheaper than a copy
-
+__all__ = ["BROKEN", "SendBuffer", "SocketConnection", "Turn", "wait_sent"]
 
 BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
-"""What a transport raises when its connection is gone."""
+"""What Trio's own streams raise when their connection is gone."""
+
+_LINGER_SECONDS = 1.0
 
 
-def why_broken(error: Exception) -> str:
-    """Return why a connection is gone. The system's own words are in the cause of Trio's error."""
-    return str(error.__cause__ or error) or "the connection broke"
+class SocketConnection(SocketCore):
+    """A connected socket. Write to its `output`, and receive with `read`."""
 
+    __slots__ = ("_cancel_wait", "socket")
 
-class SocketWriter(Outgoing):
-    """Sends on a transport, a socket or TLS on it. `write` appends to what is sent.
+    def __init__(self, sock: trio.socket.SocketType, turn: Turn) -> None:
+        super().__init__(sock.fileno(), turn)
+        self.socket = sock
+        self._cancel_wait: Callable[[], object] | None = None
 
-    Have `run` run from `open` to `close`.
-    """
+    @classmethod
+    async def connect(cls, host: str, port: int, turn: Turn) -> SocketConnection:
+        """Open a TCP connection. Raises OSError."""
+        return cls((await trio.open_tcp_stream(host, port)).socket, turn)
 
-    def __init__(self, turn: Turn) -> None:
-        self._transport: trio.abc.Stream | None = None
-        self._waiting: list[bytes] = []
-        self._due = trio.lowlevel.ParkingLot()
-        self._sent = trio.lowlevel.ParkingLot()
-        self._leaving = False
+    async def start_tls(self, context: ssl.SSLContext, server_hostname: str | None = None) -> ssl.SSLObject:
+        """Perform the TLS handshake: as the client of `server_hostname`, or without one as the server.
 
-    def open(self, transport: trio.abc.Stream) -> None:
-        """Send on this transport from now on."""
-        self._transport = transport
-        self._leaving = False
-        self.begin(transport.socket.fileno() if isinstance(transport, trio.SocketStream) else -1)
+        Raises ssl.SSLError if it fails, and leaves the alert for the peer in `tls_output`. Raises another
+        OSError if the connection breaks, or ends before this side has sent anything.
+        """
+        self.tls_input, self.tls_output = ssl.MemoryBIO(), ssl.MemoryBIO()
+        session = context.wrap_bio(self.tls_input, self.tls_output, server_hostname is None, server_hostname)
+        begun = False
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                session.do_handshake()
+                break
+            begun |= self.send_tls_output()
+            if received := await self.receive():
+                self.tls_input.write(received)
+            elif begun:
+                self.tls_input.write_eof()
+            else:
+                raise ConnectionResetError("the peer has closed the connection before the TLS handshake")
+        self.send_tls_output()  # the last flight, or the session tickets of TLS 1.3
+        self.session = session
+        return session
+
+    async def read(self, on_data: Callable[[memoryview], bool]) -> bool:
+        """Call `on_data` in a turn with everything that arrives, until it returns False or the stream ends.
+
+        The view may be empty, and is only valid during the call. Returns False at the end of the stream.
+        Raises OSError, and what `on_data` raises.
+        """
+        wanted = True
+
+        def on_readable() -> bool:
+            nonlocal wanted
+            data = self.read_once()
+            if data is not None:
+                wanted = on_data(data)
+            return wanted and not self.at_eof
+
+        if self.session is not None and self.tls_input.pending and not self.at_eof:
+            with self.turn:
+                on_readable()
+        if wanted and not self.at_eof:
+            await read_ready(self.fd, on_readable, self.turn)
+        if wanted and self.error is not None:
+            raise self.error
+        return not wanted
+
+    async def receive(self) -> bytes:
+        """Return the next bytes, none at the end of the stream. For handshakes. Raises OSError."""
+        received = bytearray()
+
+        def keep(data: memoryview) -> bool:
+            received.extend(data)
+            return not received
+
+        await self.read(keep)
+        return bytes(received)
+
+    async def finish(self) -> None:
+        """Send everything, end the stream, and give the peer a second to close its side.
+
+        Closing a socket with unread input resets the connection, and the peer may lose the last bytes.
+        """
+        with trio.move_on_after(_LINGER_SECONDS), suppress(OSError):
+            self._end_session()
+            while self.output.queued:
+                await wait_sent(self.output)
+            self.socket.shutdown(socket.SHUT_WR)
+            await self.read(lambda _: True)
 
     def close(self) -> None:
-        """Send nothing more, and forget what waits; to be called before the transport is closed."""
-        self.end()
-        self._transport = None
-        self.take()
-        self.note_queued(-self.queued)
-        self.note_sent()
+        """Send what the socket accepts at once, discard the rest, and close it. Does nothing a second
+        time."""
+        if self.fd >= 0:
+            self._end_session()
+            if self._cancel_wait is not None:
+                self._cancel_wait()
+            self.detach()
+            self.socket.close()
 
-    def leave(self) -> None:
-        """Let `run` return when everything written so far is sent. What is written later waits for `open`."""
-        self.begin(-1)  # so that turns leave everything to the task
-        self._leaving = True
-        self._due.unpark()
+    def _end_session(self) -> None:
+        """Send the buffered bytes and TLS's close_notify. Later writes to that buffer are not sent."""
+        self.replace_output(SendBuffer(self.turn)).close()
+        if self.session is not None and self.error is None:
+            with suppress(ssl.SSLError):  # it also wants the close_notify of the peer
+                self.session.unwrap()
+            self.send_tls_output()
 
-    async def run(self) -> None:
-        """Send what turns do not, until `leave` is called.
+    # -- called by `SocketCore`
 
-        Raises trio.BrokenResourceError and trio.ClosedResourceError.
-        """
-        transport = self._transport
-        assert transport is not None, "the writer is not open"
-        last = False
-        while not last:
-            while not self.queued and not self._leaving:
-                await self._due.park()
-            last = self._leaving
-            for data in _joined(self.take()):
-                await transport.send_all(data)
-                self.note_queued(-len(data))
-                self.note_sent()
+    def wait_writable(self) -> None:
+        self._cancel_wait = when_writable(self.fd, self.on_writable)
 
-    async def wait_sent(self) -> None:
-        """Wait until less is waiting, or the writer is closed."""
-        self.awaited = True
-        await self._sent.park()
+    def schedule_turn(self) -> None:
+        trio.lowlevel.spawn_system_task(_run_turn, self.turn)
 
-    # -- what subclasses may add to
-
-    def queue(self, data: bytes) -> None:
-        """Leave bytes to the task."""
-        self._waiting.append(data)
-        self.note_queued(len(data))
-        self._due.unpark()
-
-    def take(self) -> list[bytes]:
-        """Return what is to be sent next, which stays in hand until it is sent."""
-        waiting, self._waiting = self._waiting, []
-        return waiting
-
-    def note_queued(self, change: int) -> None:
-        """The task has so many bytes more in hand."""
-        self.queued += change
-
-    def note_sent(self) -> None:
-        """Less is waiting."""
-        self.awaited = False
-        self._sent.unpark_all()
+    def break_off(self, error: OSError) -> None:
+        self.error = self.error or error
+        self.output.is_open = False
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
 
 
-def _joined(parts: list[bytes]) -> Iterator[bytes]:
-    """Join what is small, so that one system call sends many answers; what is large goes as it is."""
-    small: list[bytes] = []
-    for part in parts:
-        if len(part) < _WORTH_A_SEND:
-            small.append(part)
-            continue
-        if small:
-            yield b"".join(small)
-            small = []
-        yield part
-    if small:
-        yield b"".join(small)
+async def _run_turn(turn: Turn) -> None:
+    """Flush what tasks have written in one pass of Trio's loop, with one system call per socket."""
+    turn.begin()
+    turn.end()
 
 
-async def receive(stream: trio.SocketStream, most: int) -> bytes:
-    """Wait for bytes and return them, `most` at most; none at the end of the stream.
-
-    Raises trio.BrokenResourceError and trio.ClosedResourceError, as the stream itself does.
-    """
-    while True:
-        await trio.lowlevel.wait_readable(stream.socket)
-        try:
-            return os.read(stream.socket.fileno(), most)
-        except BlockingIOError:
-            continue
-        except OSError as error:
-            raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
+async def wait_sent(output: SendBuffer) -> None:
+    """Wait until fewer bytes are queued, or the buffer is closed."""
+    sent = trio.Event()
+    output.when_sent(sent.set)
+    await sent.wait()

@@ -185,7 +185,7 @@ async def test_connection_over_tls_needs_only_a_ca(tmp_path, authority):
 async def test_optional_tls_is_used(tmp_path, authority):
     with start(tmp_path, authority.config() + "\nallow_non_tls: true") as nats:
         async with connected(nats.url, credentials=authority.credentials()) as connection:
-            assert isinstance(connection._link.opened.stream, trio.SSLStream)
+            assert connection._link.opened.stream.session is not None
             await check_works(connection)
 
 

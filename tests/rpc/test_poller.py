@@ -2,7 +2,6 @@
 
 import os
 import socket
-import time
 from functools import partial
 
 import pytest
@@ -162,19 +161,6 @@ async def test_output_of_a_poll_round_is_sent_at_its_end(nursery):
             each.close()
 
 
-async def test_this_trio_tells_what_it_has_to_do(nursery):
-    loop = poller.trio_loop()
-    assert loop is not None, "find the parts of Trio again, or lone messages cost a pass of its loop each"
-    assert len(loop.ready) == 0
-    nursery.start_soon(trio.sleep, 0)
-    assert len(loop.ready) == 1
-    with trio.CancelScope(deadline=trio.current_time() + 1000) as scope:
-        assert not loop.timer_is_due()
-        scope.deadline = trio.current_time() + 0.001
-        time.sleep(0.002)  # Trio must not see the deadline first
-        assert loop.timer_is_due()
-
-
 @needs_poller
 async def test_a_task_of_the_same_pass_waits_for_one_round_at_most(pair):
     ours, theirs = pair
@@ -197,37 +183,52 @@ class Passes(trio.abc.Instrument):
 
 
 @needs_poller
-async def test_the_poller_stays_while_trio_has_nothing_to_do(pair):
+async def test_the_poller_keeps_the_thread_while_trio_has_nothing_to_do(pair):
     ours, theirs = pair
     passes, seen = Passes(), []
     trio.lowlevel.add_instrument(passes)
     theirs.send(b"x")
-
-    def on_readable():
-        time.sleep(0.001)
-        seen.append(passes.count)
-        return len(seen) < 20
-
-    await read_ready(ours.fileno(), on_readable, Turn())
-    assert len(set(seen)) == 1
+    await read_ready(ours.fileno(), lambda: seen.append(passes.count) or len(seen) < 200, Turn())
+    assert len(set(seen)) < 50
 
 
 @needs_poller
-async def test_an_event_of_trio_waits_for_one_round_at_most(nursery, pair):
+@pytest.mark.parametrize("cause", ["task", "thread", "timer"])
+async def test_work_of_trio_waits_for_one_poll_iteration_at_most(pair, cause):
+    ours, theirs = pair
+    calls, woken, scope = [], trio.Event(), trio.CancelScope()
+    theirs.send(b"x")
+
+    def on_readable():  # never takes what is there
+        calls.append(None)
+        if len(calls) == 5 and cause == "task":
+            woken.set()
+        elif len(calls) == 5 and cause == "thread":
+            trio.lowlevel.current_trio_token().run_sync_soon(woken.set)
+        elif len(calls) == 5:
+            scope.deadline = trio.current_time() + 1e-6
+        return True
+
+    async with trio.open_nursery() as busy:
+        busy.start_soon(read_ready, ours.fileno(), on_readable, Turn())
+        with scope:
+            await woken.wait()
+        assert len(calls) <= 9  # Trio may run the poller once more in each pass
+        busy.cancel_scope.cancel()
+
+
+async def test_a_socket_of_trio_is_served_beside_a_busy_one(pair):
     ours, theirs = pair
     calls = []
     theirs.send(b"x")
 
     def on_readable():  # never takes what is there
         calls.append(None)
-        if len(calls) == 5:
-            ours.send(b"y")
-        return True
+        return len(calls) != 5 or ours.send(b"y") == 1
 
     async with trio.open_nursery() as busy:
         busy.start_soon(read_ready, ours.fileno(), on_readable, Turn())
         await trio.lowlevel.wait_readable(theirs)
-        assert len(calls) <= 7  # Trio may run the poller once more first
         busy.cancel_scope.cancel()
 
 
@@ -244,7 +245,7 @@ async def spins_for(pair, messages):
         readers.start_soon(read_ready, ours.fileno(), on_readable, turn)
         for _ in range(messages):
             theirs.send(b"x")
-            await trio.testing.wait_all_tasks_blocked()
+            await trio.testing.wait_all_tasks_blocked(0.001)
         theirs.send(b".")
     return current_poller().spins
 
@@ -275,44 +276,9 @@ async def test_answers_that_come_soon_do_not_excuse_spins_in_vain(pair, monkeypa
         readers.start_soon(read_ready, ours.fileno(), on_readable, turn)
         for _ in range(200):
             theirs.send(b"m")
-            await trio.testing.wait_all_tasks_blocked()
+            await trio.testing.wait_all_tasks_blocked(0.001)
         theirs.send(b".")
     assert current_poller().spins <= 40
-
-
-@needs_poller
-async def test_staying_poller_lets_timers_threads_and_other_sockets_through(pair, monkeypatch):
-    monkeypatch.setattr(poller, "STAY_SECONDS", 3600.0)
-    poller.allow_staying()
-    ours, theirs = pair
-    sender, received = trio.open_memory_channel(10)
-
-    def on_readable():
-        sender.send_nowait(ours.recv(1))
-        return True
-
-    one, other = trio.socket.socketpair()
-    with one, other:
-        async with trio.open_nursery() as tasks:
-            tasks.start_soon(read_ready, ours.fileno(), on_readable, Turn())
-            for _ in range(3):
-                tasks.start_soon(trio.to_thread.run_sync, lambda: (time.sleep(0.01), theirs.send(b"x")))
-                assert await received.receive() == b"x"
-                await trio.sleep(0.01)
-                tasks.start_soon(one.send, b"y")
-                assert await other.recv(1) == b"y"
-            tasks.cancel_scope.cancel()
-
-
-@needs_poller
-async def test_poller_stops_staying_without_data(nursery, pair):
-    poller.allow_staying()
-    ours, theirs = pair
-    nursery.start_soon(read_ready, ours.fileno(), lambda: bool(ours.recv(1)), Turn())
-    theirs.send(b"x")
-    with trio.fail_after(10):
-        await trio.sleep(0.01)
-        await trio.testing.wait_all_tasks_blocked()
 
 
 @needs_poller

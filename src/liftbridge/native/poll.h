@@ -1,4 +1,4 @@
-/* Finds out which sockets are readable (wire_poll.pxi). On other systems than Linux, the functions fail. */
+/* Finds out which sockets are readable or writable (wire_poll.pxi). On other systems than Linux, the functions fail. */
 #ifndef LIFTBRIDGE_POLL_H
 #define LIFTBRIDGE_POLL_H
 
@@ -6,7 +6,11 @@
 #include <sched.h>
 #include <time.h>
 
-enum { POLL_MOST = 16 };
+enum { POLL_MOST = 16, POLL_READ = 1, POLL_WRITE = 2 };
+
+typedef struct {
+    int fd, ready;
+} PollEvent;
 
 #if defined(__linux__) && !defined(LIFTBRIDGE_WITHOUT_EPOLL)
 
@@ -18,30 +22,27 @@ enum { POLL_POSSIBLE = 1 };
 
 static int poll_create(void) { return epoll_create1(EPOLL_CLOEXEC); }
 
-static int poll_add(int set, int fd) {
-    struct epoll_event event = {.events = EPOLLIN, .data.fd = fd};
-    return epoll_ctl(set, EPOLL_CTL_ADD, fd, &event);
+/* Changes what a descriptor is watched for. Both are sets of POLL_READ and POLL_WRITE. */
+static int poll_change(int set, int fd, int before, int after) {
+    struct epoll_event event = {.data.fd = fd};
+    event.events = (after & POLL_READ ? EPOLLIN : 0) | (after & POLL_WRITE ? EPOLLOUT : 0);
+    return epoll_ctl(set, !before ? EPOLL_CTL_ADD : after ? EPOLL_CTL_MOD : EPOLL_CTL_DEL, fd, &event);
 }
 
-static int poll_remove(int set, int fd) { return epoll_ctl(set, EPOLL_CTL_DEL, fd, NULL); }
-
-/* Writes the readable descriptors to `fds`, and returns their number, 0 after an error. */
-static int poll_readable(int set, int *fds) {
+/* Waits for at most `ns`, which is less than a second. Returns the number of events, 0 after an error. */
+static int poll_wait(int set, PollEvent *found, long ns) {
     struct epoll_event events[POLL_MOST];
-    int i, count = epoll_wait(set, events, POLL_MOST, 0);
-    for (i = 0; i < count; i++)
-        fds[i] = events[i].data.fd;
-    return count < 0 ? 0 : count;
-}
-
-/* The same after a wait of at most `ns`, which also ends when the descriptor `other` is readable. */
-static int poll_wait(int set, int *fds, long ns, int other, int *other_is_readable) {
-    struct timespec timeout = {.tv_sec = ns / 1000000000, .tv_nsec = ns % 1000000000};
-    struct pollfd both[2] = {{.fd = set, .events = POLLIN}, {.fd = other, .events = POLLIN}};
-    if (ppoll(both, 2, &timeout, NULL) <= 0)
+    struct timespec timeout = {.tv_nsec = ns};
+    struct pollfd whole = {.fd = set, .events = POLLIN};
+    int i, count;
+    if (ns && ppoll(&whole, 1, &timeout, NULL) <= 0) /* epoll_wait only knows milliseconds */
         return 0;
-    *other_is_readable = both[1].revents != 0;
-    return both[0].revents ? poll_readable(set, fds) : 0;
+    count = epoll_wait(set, events, POLL_MOST, 0);
+    for (i = 0; i < count; i++) { /* an error or a hangup concerns both directions */
+        found[i].fd = events[i].data.fd;
+        found[i].ready = (events[i].events & ~EPOLLOUT ? POLL_READ : 0) | (events[i].events & ~EPOLLIN ? POLL_WRITE : 0);
+    }
+    return count < 0 ? 0 : count;
 }
 
 #else
@@ -52,18 +53,13 @@ static int poll_create(void) {
     errno = ENOSYS;
     return -1;
 }
-static int poll_add(int set, int fd) {
-    (void)set, (void)fd;
+static int poll_change(int set, int fd, int before, int after) {
+    (void)set, (void)fd, (void)before, (void)after;
     return poll_create();
 }
-static int poll_remove(int set, int fd) { return poll_add(set, fd); }
-static int poll_readable(int set, int *fds) {
-    (void)set, (void)fds;
+static int poll_wait(int set, PollEvent *found, long ns) {
+    (void)set, (void)found, (void)ns;
     return 0;
-}
-static int poll_wait(int set, int *fds, long ns, int other, int *other_is_readable) {
-    (void)ns, (void)other, (void)other_is_readable;
-    return poll_readable(set, fds);
 }
 
 #endif

@@ -18,9 +18,10 @@ cdef enum:
     SMALLEST_WINDOW = 65535  # that a stream may have here
     # The maximum size of an empty buffer. Thousands of idle streams may have one.
     KEPT_BUFFER = 4096
-    READ_BYTES = 65536
-    # After a read has filled the buffer, the next one reads more bytes.
-    FULL_READ_BYTES = 262144
+
+
+cdef inline size_t frame_length(const uint8_t* header) noexcept:
+    return (<size_t> header[0] << 16) | (<size_t> header[1] << 8) | header[2]
 
 
 cdef class InboundStream:
@@ -154,9 +155,9 @@ cdef class RequestReader:
     cdef size_t max_frame_size
     cdef object too_long
     cdef Bytes rest
-    cdef bytes received      # owns the bytes that are cut, if the caller does not
-    cdef bint read_was_full
-    cdef const uint8_t* p
+    cdef object received     # a memoryview of the last read
+    cdef size_t taken        # how many of its bytes were moved to `rest`
+    cdef const uint8_t* p    # the bytes that are being cut: `rest` or `received`
     cdef size_t size
     cdef size_t position
     cdef list touched
@@ -182,42 +183,38 @@ cdef class RequestReader:
     def frames(self, received):
         """Iterate over the frames that `received` completes, as (type, flags, stream id, payload), without handled DATA
         frames. The caller has to use up the iterator."""
-        cdef bytes copy = bytes(received)
-        self.begin(<const uint8_t*> PyBytes_AS_STRING(copy), len(copy))
-        self.received = copy
+        cdef Py_buffer* view
+        cdef size_t length
+        self.received = memoryview(received)
+        view = PyMemoryView_GET_BUFFER(self.received)
+        self.progress = False
+        self.p, self.size, self.position, self.taken = <const uint8_t*> view.buf, view.len, 0, 0
+        if self.rest.length:  # only the frame that the last read has begun is copied
+            self.fill_rest(FRAME_HEADER)
+            if self.rest.length >= FRAME_HEADER and (length := frame_length(self.rest.data)) <= self.max_frame_size:
+                self.fill_rest(FRAME_HEADER + length)
+            self.p, self.size = self.rest.data, self.rest.length
         return self
 
-    def receive(self, int fd, Turn turn not None):
-        """Read once from a non-blocking socket. Returns the number of bytes, None if there are none now, 0 at the end.
-        Then iterate over the frames as after `frames`, in the same turn. Raises OSError."""
-        cdef size_t most = FULL_READ_BYTES if self.read_was_full else READ_BYTES
-        cdef ssize_t count
-        cdef uint8_t* buffer = turn.room(FULL_READ_BYTES)
-        with nogil:
-            count = read_file(fd, buffer, most)
-        if count < 0:
-            if errno == EAGAIN or errno == EINTR:
-                return None
-            raise OSError(errno, os.strerror(errno))
-        self.read_was_full = <size_t> count == most
-        self.begin(buffer, count)
-        return count
-
-    cdef int begin(self, const uint8_t* data, size_t size) except -1:
-        """Begin to cut these bytes, after an incomplete frame from before. The caller keeps them until that is over."""
-        self.progress = False
-        self.position = 0
-        self.received = None
-        if self.rest.length:
-            if bytes_reserve(&self.rest, size) < 0:
+    cdef int fill_rest(self, size_t wanted) except -1:
+        """Move received bytes to `rest`, until it has `wanted` bytes or there are no more."""
+        cdef size_t count
+        if self.rest.length < wanted:
+            count = min(wanted - self.rest.length, self.size - self.taken)
+            if bytes_reserve(&self.rest, count) < 0:
                 raise MemoryError("no memory for what a client sends")
-            put(&self.rest, data, size)
-            self.p = self.rest.data
-            self.size = self.rest.length
-        else:
-            self.p = data
-            self.size = size
+            put(&self.rest, self.p + self.taken, count)
+            self.taken += count
         return 0
+
+    cdef inline bint has_header(self) noexcept:
+        """Return whether another frame header follows. After the frame in `rest`, continue with `received`."""
+        cdef Py_buffer* view
+        if self.rest.length and self.position == self.size:
+            view = PyMemoryView_GET_BUFFER(self.received)
+            self.rest.length = 0
+            self.p, self.size, self.position = <const uint8_t*> view.buf, view.len, self.taken
+        return self.size - self.position >= FRAME_HEADER
 
     def __iter__(self):
         return self
@@ -227,9 +224,9 @@ cdef class RequestReader:
         cdef size_t length
         cdef uint32_t stream_id, known = 0
         cdef InboundStream stream = None
-        while self.size - self.position >= FRAME_HEADER:
+        while self.received is not None and self.has_header():
             p = self.p + self.position
-            length = (<size_t> p[0] << 16) | (<size_t> p[1] << 8) | p[2]
+            length = frame_length(p)
             if length > self.max_frame_size:
                 self.notify_streams()
                 self.too_long(length)
@@ -260,7 +257,7 @@ cdef class RequestReader:
         cdef size_t length, left = self.size - self.position
         if self.on_whole_call is None or self.in_header_block or left < FRAME_HEADER + GRPC_PREFIX:
             return False
-        length = (<size_t> p[0] << 16) | (<size_t> p[1] << 8) | p[2]
+        length = frame_length(p)
         if p[3] != FRAME_DATA or p[4] != FLAG_END_STREAM or memcmp(p + 5, headers + 5, 4) != 0:
             return False
         if length > min(left - FRAME_HEADER, self.max_frame_size, SMALLEST_WINDOW) or <int64_t> length > self.window:
@@ -309,15 +306,11 @@ cdef class RequestReader:
 
     cdef int keep_rest(self) except -1:
         cdef size_t left = self.size - self.position
-        if self.rest.length:
-            if self.position:
-                memmove(self.rest.data, self.rest.data + self.position, left)
-                self.rest.length = left
-        elif left:
+        if left and not self.rest.length:
             if bytes_reserve(&self.rest, left) < 0:
                 raise MemoryError("no memory for what a client sends")
             put(&self.rest, self.p + self.position, left)
-        if not left and self.rest.capacity > KEPT_BUFFER:
+        if not self.rest.length and self.rest.capacity > KEPT_BUFFER:
             bytes_free(&self.rest)
         self.received = None
         self.p = NULL

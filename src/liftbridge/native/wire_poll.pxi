@@ -1,8 +1,8 @@
-# The rounds of the poller (poller.py). Included by _wire.pyx.
+# The epoll loop of the poller (poller.py). Included by _wire.pyx.
 #
-# A pass of Trio's run loop costs more than a single message, and the next message often follows soon. So after a round,
-# the poller waits for its own sockets and for Trio's together. It returns when Trio has something to do: at once for a
-# task or an event, and within LOOK_NS and a wait for a timer. It also returns after IDLE_NS without data.
+# A pass of Trio's run loop costs more than a single message, and the next message often follows soon. So after handling
+# its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a thread. It
+# cannot see Trio's own sockets, so it also returns after IDLE_NS without an event, and after SLICE_NS in any case.
 #
 # Waking a processor takes about as long as storing a message. So while a publisher sends each message right after the
 # last ack, the poller spins before it sleeps, and yields to other processes meanwhile. After a spin without an event it
@@ -11,21 +11,19 @@
 
 cdef extern from "native/poll.h" nogil:
     int POLL_POSSIBLE
-    int POLL_MOST
+    int POLL_READ, POLL_WRITE
+    ctypedef struct PollEvent:
+        int fd, ready
     int poll_create()
-    int poll_add(int set, int fd)
-    int poll_remove(int set, int fd)
-    int poll_readable(int set, int* fds)
-    int poll_wait(int set, int* fds, long ns, int other, bint* other_is_readable)
+    int poll_change(int set, int fd, int before, int after)
+    int poll_wait(int set, PollEvent* found, long ns)
     long long poll_now()
     int sched_yield()
 
 cdef enum:
-    IDLE_NS = 1000000
-    LOOK_NS = 1000000
-    # The calls of `Turn.at_rest` are made after a pause of QUIET_NS, or after REST_NS without one.
-    QUIET_NS = 100000
-    REST_NS = 5000000
+    IDLE_NS = 300000
+    SLICE_NS = 5000000
+    QUIET_NS = 100000  # replaces IDLE_NS while calls of `Turn.at_rest` wait
     # The longest spins: for a publisher, for another server, and for a sync. They cover the answer of a process that
     # has to be woken first. Otherwise two that have begun to sleep would never spin for each other again.
     SPIN_NS = 200000
@@ -39,7 +37,7 @@ cdef enum:
     DISPLACED_BACKOFF = 255
 
 POLLER_POSSIBLE = bool(POLL_POSSIBLE)
-"""Whether this system supports `Rounds`."""
+"""Whether this system supports `EpollLoop`."""
 
 
 cdef struct Backoff:
@@ -48,8 +46,8 @@ cdef struct Backoff:
     int penalty  # how many they will be after the next spin that is displaced
 
 
-cdef class Rounds:
-    """Calls the readers of all sockets that have data, in rounds.
+cdef class EpollLoop:
+    """Calls the readers of all sockets that have data, and the writers of those that have room again.
 
     Attributes:
         syncing: whether a file is being synced. Its end takes longer than an answer of NATS.
@@ -58,9 +56,8 @@ cdef class Rounds:
     """
 
     cdef int set
-    cdef int trio_set  # Trio's epoll set
-    cdef bint trio_has_events
     cdef dict readers  # by descriptor: the two callbacks, and the turn
+    cdef dict writers  # by descriptor
     cdef dict resting  # the turns that have calls for the end of `run`
     cdef public bint syncing
     cdef public bint may_spin
@@ -71,6 +68,7 @@ cdef class Rounds:
 
     def __cinit__(self):
         self.readers = {}
+        self.writers = {}
         self.resting = {}
         self.set = poll_create()
         if self.set < 0:
@@ -85,7 +83,7 @@ cdef class Rounds:
             self.set = -1
 
     def fileno(self) -> int:
-        """Return a descriptor that is readable when a reader has something to do."""
+        """Return a descriptor that is readable when the loop has events."""
         return self.set
 
     def add(self, int fd, on_readable, Turn turn not None, on_end) -> None:
@@ -93,73 +91,66 @@ cdef class Rounds:
 
         Each call is in a `turn`. When the descriptor was removed, `on_end` gets the exception, or None.
         """
-        if poll_add(self.set, fd) < 0:
+        assert fd not in self.readers, "a descriptor has one reader"
+        if poll_change(self.set, fd, self.interest(fd), self.interest(fd) | POLL_READ) < 0:
             raise OSError(errno, os.strerror(errno))
         self.readers[fd] = (on_readable, turn, on_end)
 
     def remove(self, int fd) -> None:
-        """Stop watching a descriptor."""
+        """Remove the reader of a descriptor."""
+        poll_change(self.set, fd, self.interest(fd), self.interest(fd) & ~POLL_READ)
         del self.readers[fd]
-        poll_remove(self.set, fd)
 
-    def run(self, loop, double patience=0) -> bool:
-        """Call readers until Trio has something to do, or none has had data for IDLE_NS. Returns whether one had.
+    def set_writer(self, int fd, on_writable) -> None:
+        """Call `on_writable` once when the descriptor is writable. None removes the writer, if there is one."""
+        cdef int before = self.interest(fd)
+        if on_writable is not None:
+            if poll_change(self.set, fd, before, before | POLL_WRITE) < 0:
+                raise OSError(errno, os.strerror(errno))
+            self.writers[fd] = on_writable
+        elif self.writers.pop(fd, None) is not None:
+            poll_change(self.set, fd, before, before & ~POLL_WRITE)
 
-        `loop` is a `poller.TrioLoop`. If it is None, there is only one round. Otherwise the first round waits for
-        `patience` seconds, or until Trio has events.
-        """
-        cdef int[64] fds
-        cdef long long now, looked, rested
-        cdef int count
-        ready = None if loop is None else loop.ready
-        self.trio_set = -1 if loop is None else loop.fileno
-        self.trio_has_events = self.lingers = False
-        if patience > 0:
-            with nogil:
-                count = poll_wait(self.set, fds, <long> (patience * 1e9), self.trio_set, &self.trio_has_events)
-        else:
-            count = poll_readable(self.set, fds)
-        if not count:
-            return False
-        looked = rested = poll_now()
+    cdef int interest(self, fd) except -1:
+        return (POLL_READ if fd in self.readers else 0) | (POLL_WRITE if fd in self.writers else 0)
+
+    def run(self, is_idle) -> None:
+        """Handle the present events, and further ones while `is_idle()` says that Trio has nothing to do."""
+        cdef PollEvent[64] events
+        cdef long long until = poll_now() + SLICE_NS
+        cdef int count = poll_wait(self.set, events, 0)
+        self.lingers = False
         while count:
-            self.call(fds, count)
-            now = poll_now()
-            if not self.resting or self.syncing or now - rested >= REST_NS:
-                rested = now
+            self.dispatch(events, count)
+            if self.syncing:
                 self.rest()  # during a sync there is time, and it is done before the acks that wait for the disk
-            if ready is None or len(ready) or self.trio_has_events:
+            if is_idle is None or poll_now() >= until or not is_idle():
                 break
-            if now - looked >= LOOK_NS:
-                if loop.timer_is_due():
-                    break
-                looked = now
-            count = self.wait(fds, QUIET_NS if self.resting and not self.lingers else IDLE_NS)
+            count = self.wait(events, QUIET_NS if self.resting and not self.lingers else IDLE_NS)
         self.rest()
-        return True
 
-    cdef int wait(self, int* fds, long ns) noexcept:
-        """Return the number of readable descriptors. It is 0 after `ns`, or if only Trio has events."""
+    cdef int wait(self, PollEvent* events, long ns) noexcept:
+        """Return the number of events, 0 after `ns` without one."""
         cdef int count = 0
         with nogil:
             if self.may_spin:
-                count = self.spin_if_useful(fds)
-            if not count and not self.trio_has_events:
-                count = poll_wait(self.set, fds, ns, self.trio_set, &self.trio_has_events)
+                count = self.spin_if_useful(events)
+            if not count:
+                count = poll_wait(self.set, events, ns)
         return count
 
-    cdef int spin_if_useful(self, int* fds) noexcept nogil:
-        """Spin for what is expected next, if that comes soon. Returns the number of readable descriptors."""
+    cdef int spin_if_useful(self, PollEvent* events) noexcept nogil:
+        """Spin for what is expected next, if that comes soon. Returns the number of events."""
         if not self.syncing:
             if self.lingers:
-                return self.spin(fds, REPLICA_SPIN_NS, &self.for_requests)
+                return self.spin(events, REPLICA_SPIN_NS, &self.for_requests)
             if self.direct:
-                return self.spin(fds, SPIN_NS, &self.for_requests)
+                return self.spin(events, SPIN_NS, &self.for_requests)
         elif self.direct and not self.lingers and not self.for_requests.waits:
-            return self.spin(fds, SYNC_SPIN_NS, &self.for_syncs)
+            return self.spin(events, SYNC_SPIN_NS, &self.for_syncs)
         return 0
 
-    cdef int spin(self, int* fds, long ns, Backoff* backoff) noexcept nogil:
+    cdef int spin(self, PollEvent* events, long ns, Backoff* backoff) noexcept nogil:
         """Wait for events without sleeping, if that has paid off. Returns their number."""
         cdef int count
         cdef long long late, until
@@ -168,9 +159,9 @@ cdef class Rounds:
             return 0
         until = poll_now() + ns
         while True:
-            count = poll_wait(self.set, fds, 0, self.trio_set, &self.trio_has_events)
+            count = poll_wait(self.set, events, 0)
             late = poll_now() - until
-            if count or self.trio_has_events or late >= 0:
+            if count or late >= 0:
                 break
             sched_yield()
         if late >= DISPLACED_NS:
@@ -179,7 +170,7 @@ cdef class Rounds:
         elif count:
             backoff.penalty = backoff.penalty * 7 // 8
             backoff.waits = backoff.waits * 7 // 8
-        elif not self.trio_has_events:
+        else:
             backoff.left = backoff.waits = min(2 * backoff.waits + 1, LONGEST_BACKOFF)
             self.direct = False
         self.spins += 1
@@ -194,16 +185,20 @@ cdef class Rounds:
                 turn.rest()
         return 0
 
-    cdef int call(self, int* fds, int count) except -1:
-        """Run one round."""
+    cdef int dispatch(self, PollEvent* events, int count) except -1:
+        """Call the writers and readers for these events. The readers share one turn."""
         cdef int i
         cdef Turn turn
         cdef list turns = []
         try:
             for i in range(count):
-                reader = self.readers.get(fds[i])
-                if reader is None:
-                    continue  # an earlier reader has removed it
+                fd = <object> events[i].fd
+                if events[i].ready & POLL_WRITE and (writer := self.writers.get(fd)) is not None:
+                    self.set_writer(fd, None)
+                    writer()
+                reader = self.readers.get(fd)
+                if reader is None or not events[i].ready & POLL_READ:
+                    continue
                 turn = reader[1]
                 if not turn.is_open:
                     turn.begin()
@@ -215,8 +210,8 @@ cdef class Rounds:
                         continue
                 except Exception as raised:
                     error = raised
-                if self.readers.get(fds[i]) is reader:  # otherwise it has removed itself
-                    self.remove(fds[i])
+                if self.readers.get(fd) is reader:  # otherwise it has removed itself
+                    self.remove(fd)
                     reader[2](error)
         finally:
             for turn in turns:

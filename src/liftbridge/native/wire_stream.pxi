@@ -72,7 +72,7 @@ cdef class Flow:
         answered: whether a frame of a call was sent since somebody has set this to False.
     """
 
-    cdef readonly Outgoing writer
+    cdef readonly SendBuffer writer
     cdef RequestReader reader
     cdef readonly Account account
     cdef public int64_t send_window
@@ -86,12 +86,13 @@ cdef class Flow:
     cdef int64_t owed
 
     def __init__(
-        self, Outgoing writer not None, RequestReader reader not None, Account account not None, *, int64_t send_window,
-        size_t frame_size, int64_t max_partial_bytes,
+        self, SendBuffer writer not None, RequestReader reader not None, Account account not None, *,
+        int64_t send_window, size_t frame_size, int64_t max_partial_bytes,
     ):
         self.writer = writer
         self.reader = reader
         self.account = account
+        writer.charge(account)
         self.send_window = send_window
         self.frame_size = frame_size
         self.max_partial_bytes = max_partial_bytes
@@ -99,7 +100,7 @@ cdef class Flow:
 
     cpdef int64_t send_room(self) noexcept:
         """Return how many bytes of DATA may be written now: the minimum of window and buffer."""
-        cdef int64_t room = self.account.write_room(self.writer.queued + <int64_t> self.writer.gathered())
+        cdef int64_t room = self.account.write_room(self.writer.queued)
         return room if room < self.send_window else self.send_window
 
     cpdef bint hold(self, int64_t change) noexcept:
@@ -112,6 +113,7 @@ cdef class Flow:
         """Count the bytes in another account."""
         self.account.held -= self.held
         account.held += self.held
+        self.writer.charge(account)
         self.account = account
 
     cpdef int give_back(self, int64_t size) except -1:
@@ -318,17 +320,17 @@ cdef class CallStream(InboundStream):
 
     cdef bint put_at_once(self, const uint8_t* data, size_t size) except -1:
         cdef uint8_t header[FRAME_HEADER]
-        cdef Outgoing writer = self.flow.writer
+        cdef SendBuffer writer = self.flow.writer
         if <int64_t> size > self.free_room():
             return False
         self.send_window -= size
         self.flow.send_window -= size
         if not self.responding:
             writer.write(self.response_headers())
-        if size <= self.flow.frame_size and writer.takes(size + FRAME_HEADER):
+        if size <= self.flow.frame_size:
             put_frame_header(header, size, FRAME_DATA, 0, self.id)
-            writer.gather(header, FRAME_HEADER)
-            writer.gather(data, size)
+            writer.send(header, FRAME_HEADER)
+            writer.send(data, size)
         else:
             writer.write(cut_into_frames(self.id, data, size, self.flow.frame_size))
         self.flow.expect_updates(size, True)

@@ -1,11 +1,10 @@
-# Sends everything that a socket read has caused, without waking a task. Included by _wire.pyx.
+# Read cycles, and the send buffers that are flushed at their end. Included by _wire.pyx.
 #
-# Waking a task takes twice as long as the system call that sends a message. So a reader handles its data in a `Turn`.
-# The `Outgoing` of each socket collects what is written meanwhile, and sends it at the end of the turn, with one system
-# call per socket. Tasks send the rest: what a socket does not accept immediately, writes outside of turns, and TLS.
+# Waking a task takes twice as long as the system call that sends a message. So a reader handles its data in a `Turn`,
+# one read cycle. The `SendBuffer` of each socket collects what is written meanwhile, and is flushed at the end of the
+# turn with one system call.
 #
-# Invariants: a turn has no checkpoint. While a task has bytes for a socket, `queued` is above 0, and turns send nothing
-# there. So the order is kept.
+# Invariant: a turn has no checkpoint.
 
 cdef extern from "<unistd.h>" nogil:
     ssize_t write_file "write"(int fd, const void* data, size_t size)
@@ -13,42 +12,28 @@ cdef extern from "<unistd.h>" nogil:
     int close_file "close"(int fd)
 
 cdef enum:
-    TURN_BYTES = 262144
-
-MAX_TURN_BYTES = TURN_BYTES
-"""The maximum number of bytes that the end of a turn sends to one socket. A task sends the rest, so turns stay
-short."""
+    # From this size on, a system call is cheaper than a copy into the send buffer.
+    DIRECT_WRITE_BYTES = 32768
 
 
 cdef class Turn:
     """The turns of the readers of one event loop. `with turn:` is one turn."""
 
     cdef readonly bint is_open
-    cdef list outgoing
+    cdef list outgoing  # the send buffers to flush
     cdef dict last
     cdef dict calls
     cdef dict resting  # see `at_rest`
     cdef bint stored   # whether a publish call has stored a message directly in it
     cdef bint polled   # whether the poller has begun it
     cdef bint lingers  # see `linger`
-    cdef uint8_t* buffer  # see `room`
+    cdef object buffer  # into which all connections read; a memoryview
 
     def __cinit__(self):
         self.outgoing = []
         self.last = {}
         self.calls = {}
         self.resting = {}
-
-    def __dealloc__(self):
-        free(self.buffer)
-
-    cdef uint8_t* room(self, size_t size) except NULL:
-        """Return a buffer that all readers use. Its content is valid until the end of the turn."""
-        if self.buffer == NULL:
-            self.buffer = <uint8_t*> malloc(size)
-            if self.buffer == NULL:
-                raise MemoryError
-        return self.buffer
 
     def __enter__(self) -> None:
         self.begin()
@@ -64,7 +49,7 @@ cdef class Turn:
 
     cpdef int end(self) except -1:
         """Send everything that was written in this turn."""
-        cdef Outgoing each
+        cdef SendBuffer each
         while self.last:
             last, self.last = self.last, {}
             for call in last:
@@ -73,6 +58,7 @@ cdef class Turn:
         if self.outgoing:
             outgoing, self.outgoing = self.outgoing, []
             for each in outgoing:
+                each.due = False
                 each.flush()
         if self.calls:
             calls, self.calls = self.calls, {}
@@ -121,146 +107,131 @@ cdef class Turn:
         return self.end()
 
 
-cdef class Outgoing:
-    """The bytes for one socket.
+cdef class SendBuffer:
+    """The bytes that wait for one connection.
 
-    Subclasses have a task that sends. `queue` gives it bytes, and `queue_first` gives it the rest of a partial write.
-    `note_sent` is called after a turn has sent something, if somebody has set `awaited`.
+    Writing never blocks or fails: the writers limit the size, with `has_room` or flow control. A buffer can outlive
+    its connection and continue on another one, as that of a NATS connection does.
 
     Attributes:
-        queued: how many bytes the task still has to send. The subclass updates it.
-        is_open: whether there is a connection.
+        queued: how many bytes the socket has not accepted yet, here and in the connection.
+        is_open: whether writers may use it. Without a connection, their bytes wait for the next one.
         max_message: the maximum size of a message for the peer, in bytes.
         limit: how many bytes may wait before `has_room` returns False.
         closed_reason: what publishers are told while it is not open, or "".
     """
 
     cdef Turn turn
-    cdef readonly bint is_open
+    cdef SocketCore connection
+    cdef Account account  # also counts `queued`, if it is set
+    cdef Bytes data
+    cdef bint due         # whether the end of the turn will flush it
+    cdef dict waiters
+    cdef readonly int64_t queued
+    cdef public bint is_open
     cdef public size_t max_message
-    cdef public bytes closed_reason
     cdef public size_t limit
-    cdef int fd          # -1 if only the task may send
-    cdef public int64_t queued
-    cdef public bint awaited
-    cdef bint due        # whether the end of the turn will send
-    cdef bytes only      # the first bytes of a turn, while there are no others
-    cdef Bytes fresh     # all bytes of a turn after several writes
+    cdef public bytes closed_reason
 
     def __cinit__(self, Turn turn not None, *args, **kwargs):
         self.turn = turn
-        self.fd = -1
-        bytes_init(&self.fresh)
+        self.waiters = {}
 
     def __dealloc__(self):
-        bytes_free(&self.fresh)
-
-    def begin(self, int fd) -> None:
-        """Set the socket, which is non-blocking, and to which turns may write. -1 if only the task may write."""
-        self.is_open = True
-        self.fd = fd
-
-    def end(self) -> None:
-        """Discard all bytes, and write no more. Call this before the socket is closed."""
-        self.is_open = False
-        self.fd = -1
-        self.only = None
-        self.fresh.length = 0
-
-    @property
-    def size(self) -> int:
-        """Return how many bytes wait."""
-        return self.queued + self.gathered()
-
-    cdef inline size_t gathered(self) noexcept:
-        return self.fresh.length if self.only is None else len(self.only)
+        bytes_free(&self.data)
 
     cpdef bint has_room(self) noexcept:
         """Return whether more may be written."""
-        return self.is_open and self.queued + self.gathered() < self.limit
+        return self.is_open and <size_t> self.queued < self.limit
 
-    cdef inline bint takes(self, size_t length) noexcept:
-        """Return whether the end of the turn can send so many more bytes."""
-        return (
-            self.turn.is_open and self.fd >= 0 and self.queued == 0 and self.gathered() + length <= TURN_BYTES
-        )
-
-    cdef int gather(self, const uint8_t* data, size_t length) except -1:
-        """Add bytes for the end of the turn. `takes` has returned True."""
-        cdef bytes only
-        if self.only is not None:
-            only, self.only = self.only, None
-            self.gather(<const uint8_t*> PyBytes_AS_STRING(only), len(only))
-        if bytes_reserve(&self.fresh, length) < 0:
-            raise MemoryError("no memory for what is to be sent")
-        put(&self.fresh, data, length)
-        self.note_due()
-        return 0
-
-    cdef void note_due(self):
-        if not self.due:
-            self.due = True
-            self.turn.outgoing.append(self)
-
-    def write(self, bytes data not None) -> None:
+    cpdef int write(self, bytes data) except -1:
         """Send bytes after everything that waits."""
-        if self.takes(len(data)):
-            if self.only is None and self.fresh.length == 0:
-                self.only = data
-                self.note_due()
-            else:
-                self.gather(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
-            return
-        if self.gathered():
-            self.queue(self.take_gathered())
-        self.queue(data)
+        return self.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
+
+    def write_urgent(self, bytes data not None) -> None:
+        """Send bytes before those that wait here for a full socket. They never interrupt an earlier write."""
+        if self.connection is not None and self.connection.unsent.length:
+            self.connection.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
+        else:
+            self.write(data)
 
     cdef int send(self, const uint8_t* data, size_t length) except -1:
         """As `write`, for bytes in C."""
-        if self.takes(length):
-            self.gather(data, length)
-        else:
-            self.write(PyBytes_FromStringAndSize(<char*> data, length))
+        if length >= DIRECT_WRITE_BYTES and self.connection is not None:
+            self.flush()
+            if not self.connection.unsent.length:
+                return self.connection.send(data, length)
+        if bytes_reserve(&self.data, length) < 0:
+            raise MemoryError("no memory for the send buffer")
+        put(&self.data, data, length)
+        self.count(length)
+        if not self.due and self.connection is not None:
+            if not self.turn.is_open and not self.turn.outgoing:
+                self.connection.schedule_turn()
+            self.due = True
+            self.turn.outgoing.append(self)
         return 0
 
-    cdef bytes take_gathered(self):
-        cdef bytes taken
-        if self.only is None:
-            taken = bytes_take(&self.fresh)
-        else:
-            taken, self.only = self.only, None
-        return taken
-
-    cdef int flush(self) except -1:
-        """Send the bytes at the end of the turn."""
-        cdef const uint8_t* data = self.fresh.data
-        cdef size_t length = self.gathered()
-        cdef ssize_t sent
-        cdef int fd = self.fd
-        self.due = False
-        if length == 0:
-            return 0
-        if self.only is not None:
-            data = <const uint8_t*> PyBytes_AS_STRING(self.only)
-        with nogil:
-            sent = write_file(fd, data, length)
-        if sent < 0:
-            sent = 0  # the socket is full or broken, and the task handles that
-        if <size_t> sent < length:
-            self.queue_first(PyBytes_FromStringAndSize(<char*> data + sent, length - sent))
-        self.only = None
-        self.fresh.length = 0
-        if self.fresh.capacity > KEPT_BUFFER:
-            bytes_free(&self.fresh)
-        if sent and self.awaited:
-            self.note_sent()
+    cpdef int flush(self) except -1:
+        """Send the bytes now, unless the socket is full."""
+        if self.connection is not None and not self.connection.unsent.length:
+            self.hand_over()
         return 0
 
-    def queue(self, bytes data) -> None:
-        raise NotImplementedError
+    cdef int hand_over(self) except -1:
+        """Give all bytes to the connection."""
+        cdef size_t length = self.data.length
+        if length:
+            self.data.length = 0
+            self.count(-<int64_t> length)
+            self.connection.send(self.data.data, length)
+            if self.data.capacity > KEPT_BUFFER:
+                bytes_free(&self.data)
+        return self.notify()
 
-    def queue_first(self, bytes data) -> None:
-        self.queue(data)
+    def take(self) -> bytes:
+        """Remove and return the bytes that no connection has taken."""
+        self.count(-<int64_t> self.data.length)
+        return bytes_take(&self.data)
 
-    def note_sent(self) -> None:
-        raise NotImplementedError
+    def close(self) -> None:
+        """Discard the bytes, and wake those who wait for room."""
+        self.is_open = False
+        self.take()
+        self.notify()
+
+    def when_sent(self, call) -> None:
+        """Call `call` once, when fewer bytes wait or the buffer is closed. It must neither raise nor write."""
+        self.waiters[call] = None
+
+    cdef int notify(self) except -1:
+        if self.waiters:
+            waiters, self.waiters = self.waiters, {}
+            for call in waiters:
+                call()
+        return 0
+
+    cdef inline void count(self, int64_t change) noexcept:
+        self.queued += change
+        if self.account is not None:
+            self.account.unsent += change
+
+    cdef void charge(self, Account account) noexcept:
+        """Count the waiting bytes on this account from now on."""
+        cdef int64_t queued = self.queued
+        self.count(-queued)
+        self.account = account
+        self.count(queued)
+
+
+cdef class Outgoing(SendBuffer):
+    """The former name and interface of `SendBuffer`, until the publish pipeline uses the new one."""
+
+    def begin(self, int fd) -> None:
+        self.is_open = True
+
+    cdef int send(self, const uint8_t* data, size_t length) except -1:
+        if type(self) is Outgoing:
+            return SendBuffer.send(self, data, length)
+        self.queue(PyBytes_FromStringAndSize(<char*> data, length))
+        return 0

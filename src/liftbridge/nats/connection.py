@@ -48,7 +48,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge._wire import CollectingSink, NatsParser, Sink
+from liftbridge._wire import CollectingSink, NatsParser, Outgoing, Sink
 from liftbridge.nats.gaps import Gap
 from liftbridge.nats.link import FLUSH_TIMEOUT, Link
 from liftbridge.nats.outage import Outage
@@ -62,7 +62,7 @@ from liftbridge.nats.transport import (
     discovered_servers,
     open_connection,
 )
-from liftbridge.sockets import SocketWriter, Turn
+from liftbridge.sockets import SendBuffer, Turn, wait_sent
 
 CONNECT_TIMEOUT = 5.0
 FIRST_PAUSE = 0.05
@@ -154,7 +154,7 @@ class NatsConnection:
         self._log = logging.getLogger(f"liftbridge.nats.{purpose}")
         self._subscriptions = Subscriptions(self._log)
         self._turn = turn or Turn()
-        self.writer = SocketWriter(self._turn)
+        self.writer = Outgoing(self._turn)
         self.writer.limit = MAX_PENDING
         self.writer.max_message = DEFAULT_MAX_PAYLOAD
         self._parser = NatsParser()  # of `_link`, or of the next one
@@ -229,16 +229,12 @@ class NatsConnection:
     @property
     def local_host(self) -> str:
         """The address of this machine towards NATS; "" without a connection."""
-        if self._link is None:
-            return ""
-        stream = self._link.opened.stream
-        plain = stream if isinstance(stream, trio.SocketStream) else stream.transport_stream
-        return str(plain.socket.getsockname()[0])
+        return "" if self._link is None else str(self._link.opened.stream.socket.getsockname()[0])
 
     @property
     def pending_bytes(self) -> int:
         """Bytes that wait to be written."""
-        return self.writer.size
+        return self.writer.queued
 
     async def wait_connected(self) -> None:
         """Wait until the connection is usable."""
@@ -347,7 +343,7 @@ class NatsConnection:
                 raise NatsUnavailableError((self.writer.closed_reason or b"not connected to NATS").decode())
             if self.writer.has_room():
                 break
-            await self.writer.wait_sent()
+            await wait_sent(self.writer)
         self.writer.write(data)
 
     def enqueue(self, data: bytes) -> bool:
@@ -366,7 +362,7 @@ class NatsConnection:
     async def wait_room(self) -> None:
         """Wait while the connection is `full`."""
         while self.full:
-            await self.writer.wait_sent()
+            await wait_sent(self.writer)
 
     async def drain(self) -> None:
         """Wait until the server has received everything that was enqueued, or until `flush` gives up."""
@@ -403,9 +399,7 @@ class NatsConnection:
         async with trio.open_nursery() as links:
             while True:
                 try:
-                    opened = await open_connection(
-                        self.servers, self._name, self._credentials, CONNECT_TIMEOUT
-                    )
+                    opened = await self._open(self.servers)
                 except NatsConnectError as error:
                     self.last_error = str(error)
                     self._note_lost()
@@ -430,9 +424,13 @@ class NatsConnection:
                 await trio.sleep(pause)
                 pause = min(pause * 2, LONGEST_PAUSE)
 
+    async def _open(self, servers: Sequence[NatsAddress]) -> OpenConnection:
+        return await open_connection(servers, self._name, self._credentials, CONNECT_TIMEOUT, turn=self._turn)
+
     async def _use(self, links: trio.Nursery, opened: OpenConnection) -> None:
         """Use a connection, and those to which it moves, until one is lost."""
-        link: Link | None = self._begin(links, opened, self.writer, self._parser)
+        opened.stream.replace_output(self.writer)
+        link: Link | None = self._begin(links, opened, self._parser)
         assert link is not None
         for subscription in self._subscriptions.wanted:
             link.ping(subscription)
@@ -445,18 +443,8 @@ class NatsConnection:
                 link = await self._leave(links, link)
                 beside.cancel_scope.cancel()
 
-    def _begin(
-        self, links: trio.Nursery, opened: OpenConnection, writer: SocketWriter, parser: NatsParser
-    ) -> Link:
-        link = Link(
-            self,
-            opened,
-            writer,
-            parser,
-            log=self._log,
-            turn=self._turn,
-            ping_interval=self._ping_interval,
-        )
+    def _begin(self, links: trio.Nursery, opened: OpenConnection, parser: NatsParser) -> Link:
+        link = Link(self, opened, parser, log=self._log, ping_interval=self._ping_interval)
         self._links.append(link)
         links.start_soon(link.run)
         return link
@@ -604,9 +592,9 @@ class NatsConnection:
         used. Raises NatsConnectError."""
         # The address of the old server may lead to another one, if it is that of a proxy.
         servers = sorted(self.servers, key=lambda address: address.url == old.opened.address.url)
-        opened = await open_connection(servers, self._name, self._credentials, CONNECT_TIMEOUT)
+        opened = await self._open(servers)
         reason = _why_left(old)
-        new = self._begin(links, opened, SocketWriter(self._turn), NatsParser())
+        new = self._begin(links, opened, NatsParser())
         try:
             await self._hand_over(old, new)
             while new.is_open and await self._request_all(new):
@@ -691,24 +679,17 @@ class NatsConnection:
     async def _move_writer(self, old: Link, new: Link, passes: Callable[[], Awaitable[bool]] | None) -> None:
         """Let the writer continue at the new link, after the old server has processed everything. `passes`
         waits for what is still on the route to the new server, which later messages would overtake."""
-        writer = await self._take_writer(old)
+        if old.is_open:
+            old.opened.stream.replace_output(SendBuffer(self._turn))
         if not old.silent:
             await old.wait_answer(old.ping())
         if passes is not None:
             await passes()
-        await new.replace_writer(writer)
-        if not new.is_open:
-            await old.replace_writer(writer)
-            if not old.is_open:
-                writer.close()
-
-    async def _take_writer(self, link: Link) -> SocketWriter:
-        """Take the writer from a link. A silent server that reads nothing is given up for it."""
-        with trio.move_on_after(PASSAGE_TIMEOUT if link.silent else math.inf):
-            return await link.replace_writer()
-        link.close()
-        await link.over.wait()
-        return link.writer
+        link = new if new.is_open else old
+        if link.is_open:
+            link.opened.stream.replace_output(self.writer)
+        else:
+            self.writer.close()
 
     async def _ask_again(self, link: Link) -> None:
         """Retry refused subscriptions until NATS accepts them."""

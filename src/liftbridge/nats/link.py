@@ -6,8 +6,8 @@ sent before.
 
 Invariants:
 * `pings` has an entry for each PING, in order, so that each PONG finds its own.
-* A writer that is taken away has sent everything that was written before. What is written later waits for the
-  next link.
+* When the send buffer is taken away, this link still sends what was written before. What is written later
+  waits for the next link.
 * A silent server is left for another one long before it is given up. It may be back, with messages that it
   has kept.
 
@@ -23,7 +23,6 @@ import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -31,8 +30,7 @@ import trio
 from liftbridge._wire import NatsParser, ProtocolError
 from liftbridge.nats.subscriptions import Ping, Subscription
 from liftbridge.nats.transport import OpenConnection
-from liftbridge.poller import read_ready
-from liftbridge.sockets import BROKEN, SocketWriter, Turn, why_broken
+from liftbridge.sockets import SendBuffer
 
 if TYPE_CHECKING:
     from liftbridge.nats.connection import NatsConnection
@@ -41,13 +39,13 @@ FLUSH_TIMEOUT = 10.0  # without data from the server
 # The numbers of unanswered PINGs after which a link is left, and after which it is over.
 SILENT_PINGS = 2
 LOST_PINGS = 12
+READ_BYTES = 512 * 1024
 
 
 class Link:
     """See the module. `run` is the task that owns it.
 
     Arguments:
-        writer: receives the output. It may be replaced.
         parser: has the sinks.
 
     Attributes:
@@ -65,16 +63,13 @@ class Link:
         self,
         owner: NatsConnection,
         opened: OpenConnection,
-        writer: SocketWriter,
         parser: NatsParser,
         *,
         log: logging.Logger,
-        turn: Turn,
         ping_interval: float,
     ) -> None:
         self.opened = opened
         self.parser = parser
-        self.writer = writer
         self.is_open = True
         self.over = trio.Event()
         self.leaving = trio.Event()
@@ -85,19 +80,20 @@ class Link:
         self.requested: set[int] = set()
         self._owner = owner
         self._log = log
-        self._turn = turn
         self._ping_interval = ping_interval
         self._last_received = trio.current_time()
         self._unanswered = 0  # PINGs since then, each with time for an answer
-        self._ended = False  # NATS has closed the connection
         self._pause: Awaitable[None] | None = None  # awaited before the next read
         self._pacing = False
-        self._next_writer: SocketWriter | None = None
-        self._replaced = trio.Event()
         self._scope = trio.CancelScope()
         parser.reset()
         parser.feed(opened.early)
-        writer.open(opened.stream)
+        opened.stream.max_read = READ_BYTES
+
+    @property
+    def writer(self) -> SendBuffer:
+        """The send buffer, which `NatsConnection` replaces with its own."""
+        return self.opened.stream.output
 
     @property
     def info(self) -> dict[str, Any]:
@@ -146,18 +142,6 @@ class Link:
             if self._last_received < since and not self._pacing:
                 return
 
-    async def replace_writer(self, writer: SocketWriter | None = None) -> SocketWriter:
-        """Give this link another writer, a new one by default. Returns the old one, which has then sent
-        everything that was written before this call. A link that has ended keeps its writer."""
-        before = self.writer
-        if not self.is_open:
-            return before
-        self._replaced = trio.Event()
-        self._next_writer = writer or SocketWriter(self._turn)
-        before.leave()
-        await self._replaced.wait()
-        return before
-
     def close(self) -> None:
         """End the link."""
         self._scope.cancel()
@@ -169,62 +153,43 @@ class Link:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    for task in (self._read, self._write, self._keep_alive):
+                    for task in (self._read, self._keep_alive):
                         nursery.start_soon(self._until_broken, task, nursery.cancel_scope)
         finally:
             self.is_open = False
-            self.writer.close()
+            self.opened.stream.close()
             for ping in self.pings:
                 ping.lost = True
                 ping.answered.set()
             self.pings.clear()
-            self._replaced.set()
             self._owner.on_end(self)
             self.leaving.set()
             self.over.set()
-            with trio.CancelScope(shield=True):
-                await trio.aclose_forcefully(self.opened.stream)
 
     async def _until_broken(self, task: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
         try:
             await task()
-        except (OSError, *BROKEN) as error:
-            self.error = self.error or why_broken(error)
+        except OSError as error:
+            self.error = self.error or str(error)
         except ProtocolError as error:
             self.error = str(error)
             self._log.error("%s", error)
         scope.cancel()
 
     async def _read(self) -> None:
-        stream = self.opened.stream
         self._parse()  # data that came with the handshake
-        while not self._ended:
-            if isinstance(stream, trio.SocketStream):
-                fd = stream.socket.fileno()
-                await read_ready(fd, partial(self._on_readable, fd), self._turn)
-            else:
-                data = await stream.receive_some(262144)
-                self.parser.feed(data)
-                with self._turn:
-                    self._take(len(data))
-            if self._pause is not None:
-                # While this side does not read, silence says nothing about the server.
-                self._pacing = True
-                await self._pause
-                self._pacing = False
-                self._pause = None
-                self._last_received = trio.current_time()
+        while await self.opened.stream.read(self._on_received):
+            assert self._pause is not None, "the reader stops only for a pause"
+            # While this side does not read, silence says nothing about the server.
+            self._pacing = True
+            await self._pause
+            self._pacing = False
+            self._pause = None
+            self._last_received = trio.current_time()
 
-    def _on_readable(self, fd: int) -> bool:
-        """Read once and handle the data. Returns whether to continue at once."""
-        count = self.parser.receive(fd)
-        return True if count is None else self._take(count)
-
-    def _take(self, count: int) -> bool:
-        """Handle the last `count` bytes that were read. Returns whether to continue at once."""
-        if not count:
-            self._ended = True
-            return False
+    def _on_received(self, data: memoryview) -> bool:
+        """Handle data from the server. Returns whether to continue at once."""
+        self.parser.feed(data)
         self._last_received = trio.current_time()
         self._unanswered = 0
         self._parse()
@@ -261,19 +226,13 @@ class Link:
         elif verb[:3] != b"+OK":
             raise ProtocolError(f"not the NATS protocol: {line[:80]!r}")
 
-    async def _write(self) -> None:
-        while True:
-            await self.writer.run()
-            assert self._next_writer is not None, "a writer leaves only for another one"
-            self.writer, self._next_writer = self._next_writer, None
-            self.writer.open(self.opened.stream)
-            self._replaced.set()
-
     async def _keep_alive(self) -> None:
         """Count unanswered PINGs, not seconds: if this process stood still, NATS was not silent."""
         asked = -math.inf
         while True:
             await trio.sleep(self._ping_interval)
+            if self._pacing and self.opened.stream.error is not None:
+                raise self.opened.stream.error  # of a write; the reader would only see it after its pause
             if self._last_received < asked and not self._pacing:
                 self._unanswered += 1
                 if self._unanswered == LOST_PINGS:

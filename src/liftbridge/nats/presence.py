@@ -24,10 +24,8 @@ import trio
 from liftbridge._wire import CollectingSink, NatsParser, ProtocolError
 from liftbridge.nats.connection import NatsConnection
 from liftbridge.nats.transport import NatsConnectError, OpenConnection, open_connection
-from liftbridge.sockets import BROKEN
 
 TIMEOUT_SECONDS = 5.0
-_READ_BYTES = 65536
 _HELD = 1  # the id of the subscription that is kept; questions use the following ones
 
 
@@ -52,7 +50,7 @@ class Presence:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._close()
+        self._close()
 
     @property
     def is_clustered(self) -> bool:
@@ -72,10 +70,8 @@ class Presence:
     async def release(self) -> None:
         """End the subscription to the subject."""
         if self._opened is not None:
-            try:
-                await self._opened.stream.send_all(f"UNSUB {_HELD}\r\n".encode())
-            except BROKEN:
-                await self._close()
+            self._opened.stream.output.write(f"UNSUB {_HELD}\r\n".encode())
+            self._opened.stream.output.flush()
 
     async def _ask(self, subject: str, payload: bytes, before: str) -> bool | None:
         self._last += 1
@@ -89,12 +85,12 @@ class Presence:
             try:
                 opened = self._opened or await self._open()
                 self._parser.attach(self._last, sink)
-                await opened.stream.send_all(request)
+                opened.stream.output.write(request)
                 answered = await self._wait_pong(opened)
-            except (NatsConnectError, ProtocolError, OSError, *BROKEN):
+            except (NatsConnectError, ProtocolError, OSError):
                 pass
         if not answered:
-            await self._close()
+            self._close()
             return None
         self._parser.detach(self._last)
         return bool(sink.take())
@@ -118,9 +114,9 @@ class Presence:
                 if verb == b"PONG":
                     return accepted
                 if verb == b"PING":
-                    await opened.stream.send_all(b"PONG\r\n")
+                    opened.stream.output.write(b"PONG\r\n")
                 accepted = accepted and verb != b"-ERR"
-            data = await opened.stream.receive_some(_READ_BYTES)
+            data = await opened.stream.receive()
             if not data:
                 return False
             self._parser.feed(data)
@@ -128,8 +124,7 @@ class Presence:
     def on_messages(self) -> None:
         """Messages stay in their sink. The parser calls this."""
 
-    async def _close(self) -> None:
+    def _close(self) -> None:
         opened, self._opened = self._opened, None
         if opened is not None:
-            with trio.CancelScope(shield=True):
-                await trio.aclose_forcefully(opened.stream)
+            opened.stream.close()

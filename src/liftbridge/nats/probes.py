@@ -76,12 +76,13 @@ async def _probe(
     except NatsConnectError:
         return None
     received = opened.early
-    async with opened.stream as stream:
+    opened.stream.output.write(commands + b"PING\r\n")
+    try:
         with trio.move_on_after(TIMEOUT_SECONDS):
-            try:
-                await stream.send_all(commands + b"PING\r\n")
-                while b"PONG" not in received and (data := await stream.receive_some()):
-                    received += data
-            except trio.BrokenResourceError:
-                return None
+            while b"PONG" not in received and (data := await opened.stream.receive()):
+                received += data
+    except OSError:
+        return None
+    finally:
+        opened.stream.close()
     return opened.server_info, received

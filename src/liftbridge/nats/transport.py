@@ -1,10 +1,10 @@
-"""Opens connections to NATS servers: nats-py performs the handshake, on a Trio stream.
+"""Opens connections to NATS servers: nats-py performs the handshake, on a `SocketConnection`.
 
 nats-py implements the handshake: INFO, TLS, user and password, tokens, NKeys and JWT credentials. After it,
 the connection is a stream of bytes, which the data path has to read in C, in large pieces, without a task or
 an object per message. So nats-py runs only for the handshake, through the bridge to asyncio. Its transport is
-replaced by one on a Trio stream, and its read loop, pinger and flusher do nothing. `open_connection` returns
-the stream, and the information that the server has sent.
+replaced by one of ours, and its read loop, pinger and flusher do nothing. `open_connection` returns
+the connection, and the information that the server has sent.
 
 Invariants:
 * When `open_connection` returns or raises, no asyncio task of nats-py is left.
@@ -40,7 +40,7 @@ from nats.aio.transport import Transport
 
 from liftbridge.nats import asyncio_bridge
 from liftbridge.nats.credentials import read_credentials
-from liftbridge.sockets import BROKEN, why_broken
+from liftbridge.sockets import SocketConnection, Turn
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -48,6 +48,12 @@ if sys.version_info < (3, 11):
 MAX_INFO_BYTES = 1 << 20
 MAX_WORDS_BYTES = 500
 NEXT_SERVER_SECONDS = 1.0
+
+_CLOSED = "the server closed the connection during the handshake"
+_CLOSED_AFTER_TLS = (
+    "the server closed the connection after the TLS handshake; if it wants a client certificate, "
+    "set nats.tls.cert and nats.tls.key"
+)
 
 
 class NatsConnectError(Exception):
@@ -94,7 +100,7 @@ class OpenConnection:
     handshake. `wants_login` says whether its greeting asked for a login; later, every server with users does.
     """
 
-    stream: trio.SocketStream | trio.SSLStream[trio.SocketStream]
+    stream: SocketConnection
     address: NatsAddress
     early: bytes
     server_info: dict[str, Any]
@@ -104,8 +110,9 @@ class OpenConnection:
 class TrioTransport(Transport):
     """The transport for nats-py. Its methods are called from asyncio; its I/O is Trio's."""
 
-    def __init__(self) -> None:
-        self.stream: trio.SocketStream | trio.SSLStream[trio.SocketStream] | None = None
+    def __init__(self, turn: Turn) -> None:
+        self._turn = turn
+        self.stream: SocketConnection | None = None
         self.buffered = bytearray()
         self._greeted = False
         self._outgoing: list[bytes] = []
@@ -116,9 +123,9 @@ class TrioTransport(Transport):
 
         async def open_stream() -> None:
             with fail_after(connect_timeout):
-                self.stream = await trio.open_tcp_stream(uri.hostname or "", uri.port or 4222)
+                self.stream = await SocketConnection.connect(uri.hostname or "", uri.port or 4222, self._turn)
 
-        await as_asyncio(open_stream)
+        await asyncio_bridge.BRIDGE.call_trio(open_stream)
 
     async def connect_tls(
         self, uri: str | ParseResult, ssl_context: ssl.SSLContext, buffer_size: int, connect_timeout: float
@@ -130,15 +137,13 @@ class TrioTransport(Transport):
                 f"the server sent more than its greeting before TLS began: {bytes(self.buffered[:200])!r}"
             )
         hostname = uri if isinstance(uri, str) else uri.hostname
-        assert isinstance(self.stream, trio.SocketStream), "TLS is started once, on a plain stream"
-        secured = trio.SSLStream(self.stream, ssl_context, server_hostname=hostname)
 
         async def handshake() -> None:
+            assert self.stream is not None
             with fail_after(connect_timeout):
-                await secured.do_handshake()
+                await self.stream.start_tls(ssl_context, hostname or "")
 
-        await as_asyncio(handshake)
-        self.stream = secured
+        await asyncio_bridge.BRIDGE.call_trio(handshake)
 
     def write(self, payload: bytes) -> None:
         self._outgoing.append(bytes(payload))
@@ -149,30 +154,10 @@ class TrioTransport(Transport):
     async def drain(self) -> None:
         async def send() -> None:
             assert self.stream is not None
-            data = b"".join(self._outgoing)
+            self.stream.output.write(b"".join(self._outgoing))
             self._outgoing.clear()
-            if data:
-                with fail_after(self._timeout):
-                    try:
-                        await self.stream.send_all(data)
-                    except trio.BrokenResourceError as error:
-                        raise ConnectionError(await self._last_words()) from error
 
-        await as_asyncio(send)
-
-    async def _last_words(self) -> str:
-        """Return why the server does not read our data, if it has said so."""
-        if isinstance(self.stream, trio.SSLStream):
-            return (
-                "the server closed the connection after the TLS handshake; if it wants a client certificate, "
-                "set nats.tls.cert and nats.tls.key"
-            )
-        assert self.stream is not None
-        with contextlib.suppress(trio.BrokenResourceError):
-            while len(self.buffered) < MAX_INFO_BYTES and (data := await self.stream.receive_some(65536)):
-                self.buffered += data
-        said = bytes(self.buffered).partition(b"-ERR")[2].partition(b"\r\n")[0]
-        return _words(said) if said else "the server closed the connection during the handshake"
+        await asyncio_bridge.BRIDGE.call_trio(send)
 
     async def read(self, buffer_size: int) -> bytes:
         raise AssertionError("nats-py reads by line during the handshake, and not at all afterwards")
@@ -183,13 +168,14 @@ class TrioTransport(Transport):
             while b"\n" not in self.buffered:
                 if len(self.buffered) > MAX_INFO_BYTES:
                     raise ConnectionError("the server sent no line end; it does not speak NATS")
-                with fail_after(self._timeout):
-                    data = await self.stream.receive_some(65536)
+                data = b""
+                with fail_after(self._timeout), contextlib.suppress(ConnectionError):
+                    data = await self.stream.receive()
                 if not data:
-                    raise ConnectionError("the server closed the connection during the handshake")
+                    raise ConnectionError(_CLOSED if self.stream.session is None else _CLOSED_AFTER_TLS)
                 self.buffered += data
 
-        await as_asyncio(receive)
+        await asyncio_bridge.BRIDGE.call_trio(receive)
         end = self.buffered.index(b"\n") + 1
         line = bytes(self.buffered[:end])
         del self.buffered[:end]
@@ -214,8 +200,9 @@ class TrioTransport(Transport):
 class HandshakeClient(Client):
     """nats-py's client, reduced to the handshake. With `tls_wanted`, it requires TLS."""
 
-    def __init__(self, *, tls_wanted: bool) -> None:
+    def __init__(self, turn: Turn, *, tls_wanted: bool) -> None:
         super().__init__()
+        self._turn = turn
         self._tls_wanted = tls_wanted
 
     async def _process_info(self, info: Any, initial_connection: bool = False) -> None:
@@ -231,7 +218,7 @@ class HandshakeClient(Client):
     async def _select_next_server(self) -> None:
         """Try the only server once. nats-py would try twice and then report no cause."""
         server = self._server_pool[0]
-        self._transport = TrioTransport()
+        self._transport = TrioTransport(self._turn)
         await self._transport.connect(server.uri, 0, self.options["connect_timeout"])
         self._current_server = server
 
@@ -243,16 +230,6 @@ class HandshakeClient(Client):
 
     async def _flusher(self) -> None:
         """The caller writes."""
-
-
-async def as_asyncio(function: Any) -> None:
-    """Run a Trio function from asyncio, with the exceptions that nats-py expects."""
-    try:
-        await asyncio_bridge.BRIDGE.call_trio(function)
-    except BROKEN as error:
-        if isinstance(error.__cause__, OSError):
-            raise error.__cause__ from None
-        raise ConnectionError(why_broken(error)) from error
 
 
 @contextlib.contextmanager
@@ -272,6 +249,7 @@ async def open_connection(
     connect_timeout: float,
     *,
     echo: bool = True,
+    turn: Turn | None = None,
 ) -> OpenConnection:
     """Connect to the first of `servers` that answers.
 
@@ -280,20 +258,24 @@ async def open_connection(
 
     Must run inside `bridge.BRIDGE.opened()`. `name` is shown in NATS monitoring. `connect_timeout` is in
     seconds and applies to each step of the handshake. `echo`: whether the connection receives what it
-    publishes itself. Raises NatsConnectError if no server accepts the connection.
+    publishes itself. `turn`: the read cycles, if other connections share them. Raises NatsConnectError if no
+    server accepts the connection.
     """
     failures: dict[int, str] = {}
     found: list[OpenConnection] = []
 
     async def attempt(number: int, over: trio.Event) -> None:
-        result = await _try_one(servers[number], name, credentials, connect_timeout, echo)
-        if isinstance(result, str):
-            failures[number] = result
-        elif found:
-            await trio.aclose_forcefully(result.stream)
+        server = servers[number]
+        try:
+            opened = await _open_one(server, name, credentials, connect_timeout, echo, turn or Turn())
+        except Exception as error:  # if the other side speaks another protocol, nats-py can raise anything
+            failures[number] = f"{server}: {_why(error, connect_timeout)}"
         else:
-            found.append(result)
-            attempts.cancel_scope.cancel()
+            if found:
+                opened.stream.close()
+            else:
+                found.append(opened)
+                attempts.cancel_scope.cancel()
         over.set()
 
     try:
@@ -305,22 +287,11 @@ async def open_connection(
                     await over.wait()
     except BaseException:
         for opened in found:
-            await trio.aclose_forcefully(opened.stream)
+            opened.stream.close()
         raise
     if found:
         return found[0]
     raise NatsConnectError([failures[number] for number in sorted(failures)])
-
-
-async def _try_one(
-    server: NatsAddress, name: str, credentials: NatsCredentials, connect_timeout: float, echo: bool
-) -> OpenConnection | str:
-    """Return a connection, or the reason why there is none."""
-    try:
-        return await _open_one(server, name, credentials, connect_timeout, echo)
-    except Exception as error:
-        # If the other side speaks another protocol, nats-py can raise any exception.
-        return f"{server}: {_why(error, connect_timeout)}"
 
 
 def _why(error: BaseException, timeout: float) -> str:
@@ -349,10 +320,15 @@ def _words(said: bytes) -> str:
 
 
 async def _open_one(
-    server: NatsAddress, name: str, credentials: NatsCredentials, connect_timeout: float, echo: bool
+    server: NatsAddress,
+    name: str,
+    credentials: NatsCredentials,
+    connect_timeout: float,
+    echo: bool,
+    turn: Turn,
 ) -> OpenConnection:
     tls_wanted = credentials.tls is not None or server.url.startswith("tls://")
-    client = HandshakeClient(tls_wanted=tls_wanted and not credentials.tls_first)
+    client = HandshakeClient(turn, tls_wanted=tls_wanted and not credentials.tls_first)
     credentials = login(server.url, credentials)
     signed = (
         await trio.to_thread.run_sync(read_credentials, credentials.credentials)
@@ -391,7 +367,7 @@ async def _open_one(
     finally:
         transport = client._transport
         if failed and isinstance(transport, TrioTransport) and transport.stream is not None:
-            await trio.aclose_forcefully(transport.stream)
+            transport.stream.close()
     assert isinstance(transport, TrioTransport)
     stream = transport.stream
     assert stream is not None, "nats-py connected without a stream"

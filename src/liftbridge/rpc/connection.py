@@ -1,8 +1,7 @@
 """One connection of a client: the HTTP/2 state, the flow control of the connection, and its tasks.
 
-A connection has three tasks. The reader parses frames and starts calls, most of them with a task of their own
-and some without (`inline_calls`). The writer sends the frames of the handlers (`writer`). The watchdog closes
-connections that are silent.
+The poller calls the reader, which parses frames and starts calls, most of them with a task of their own and
+some without (`inline_calls`). One task owns the connection, and a watchdog closes it if it is silent.
 
 Invariants:
 - The write buffer contains at most `Limits.write_buffer` of DATA. Other frames (headers, trailers, answers to
@@ -16,12 +15,11 @@ Tests: tests/rpc/test_rpc_lifecycle.py, tests/rpc/test_rpc_attacks.py.
 
 import logging
 import math
-import socket
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import trio
 
@@ -29,8 +27,7 @@ from liftbridge import http2
 from liftbridge._wire import Flow, RequestReader
 from liftbridge.grpc_messages import PREFIX_SIZE
 from liftbridge.http2 import ConnectionFailure, ErrorCode, StreamFailure
-from liftbridge.poller import read_ready
-from liftbridge.sockets import BROKEN, Turn, receive
+from liftbridge.sockets import SocketConnection, wait_sent
 
 from . import headers
 from .call import Method, Methods
@@ -40,20 +37,17 @@ from .inline_calls import Deadlines
 from .limits import Account, Floods, Limits
 from .stream import Stream
 from .timeouts import Exhausted, Timeouts
-from .writer import Writer
 
 logger = logging.getLogger("liftbridge.rpc")
 
-_READ_SIZE = 64 * 1024
 _REMEMBERED_RESETS = 1_000
-_LINGER = 1.0  # seconds for the last frames to reach the client
 _ONLY_SERVERS = "this connection is only for other servers of the cluster: open another one"
 _SHUTTING_DOWN = "the server is shutting down"
 
 
 def log_broken(peer: str, error: Exception) -> None:
     """Log that a client is gone. This is not an error of the server."""
-    logger.debug("the connection of %s broke: %r", peer, error.__cause__ or error)
+    logger.debug("the connection of %s broke: %r", peer, error)
 
 
 class Connection:
@@ -61,13 +55,11 @@ class Connection:
 
     def __init__(
         self,
-        transport: trio.abc.Stream,
+        transport: SocketConnection,
         methods: Methods,
         limits: Limits,
         peer: str,
-        peer_certificate: "dict[str, Any] | None",
         account: Account,
-        turn: Turn,
         deadlines: Deadlines,
         *,
         crowded: "Callable[[], str] | None" = None,
@@ -82,7 +74,7 @@ class Connection:
         self._crowded = crowded
         self._on_uncount = on_uncount
         self.peer = peer
-        self._peer_certificate = peer_certificate
+        self._peer_certificate = (transport.session and transport.session.getpeercert()) or None
         self._transport = transport
         self._methods = methods
         self._decoder = headers.RequestDecoder(limits.max_header_list_size)
@@ -101,8 +93,9 @@ class Connection:
         self._continuations = 0
         self._peer_initial_window = http2.DEFAULT_WINDOW
         self._no_table_due = False
-        self.turn = turn
-        self._writer = Writer(turn, transport, account, self._note_sent, self._break)
+        self._preface = http2.PREFACE  # the part that is still to come
+        self.turn = transport.turn
+        self._writer = transport.output
         self.flow = Flow(
             self._writer,
             self._frames,
@@ -144,7 +137,6 @@ class Connection:
         """Serve until the client closes the connection or violates the protocol, or `shut_down` is over."""
         self._write_preface()
         async with trio.open_nursery() as io:
-            io.start_soon(self._writer.run)
             io.start_soon(self._watch)
             async with trio.open_nursery() as calls:
                 self._calls = calls
@@ -155,8 +147,9 @@ class Connection:
                     self._forget_calls()
                 # Without the reader, handlers would not notice that the client is gone.
                 calls.cancel_scope.cancel()
-            await self._linger()
             io.cancel_scope.cancel()
+        if not self._broken:
+            await self._transport.finish()
 
     def shut_down(self, reason: str = _SHUTTING_DOWN) -> None:
         """Refuse new calls, end streaming ones with UNAVAILABLE, and close after the last call has ended."""
@@ -182,9 +175,9 @@ class Connection:
                 stream.abort(None)
 
     def release(self) -> None:
-        """Release what the connection counted on the server's account, after its end."""
+        """Close the socket, and release what the connection has counted on the server's account."""
         self.flow.hold(-self.flow.held)
-        self._writer.close()
+        self._transport.close()
 
     def _write_preface(self) -> None:
         limits = self.limits
@@ -204,15 +197,13 @@ class Connection:
 
     async def _read(self) -> None:
         try:
-            await self._read_preface()
-            while not self._broken:
-                if isinstance(self._transport, trio.SocketStream):
-                    fd = self._transport.socket.fileno()
-                    await read_ready(fd, partial(self._on_readable, fd), self.turn)
-                else:
-                    await self._read_by_itself()
-                while self._writer.size > self._most_unsent and not self._broken:
-                    await self._wait_drained()
+            while await self._transport.read(self._on_received):
+                while self._writer.queued > self._most_unsent:
+                    await wait_sent(self._writer)
+            self._broken = True
+        except OSError as error:
+            log_broken(self.peer, error)
+            self._broken = True
         except ConnectionFailure as failure:
             logger.info("closing the connection of %s: %s (%s)", self.peer, failure, failure.code.name)
             self._accepted_stream = min(self._accepted_stream, self._highest_stream)
@@ -221,33 +212,16 @@ class Connection:
             logger.exception("closing the connection of %s after a defect of the server", self.peer)
             self.write(http2.goaway(self._highest_stream, ErrorCode.INTERNAL_ERROR))
 
-    async def _read_by_itself(self) -> None:
-        """Read through TLS until the client accepts too little of the answers, or is gone."""
-        more = True
-        while more:
-            received = await self._receive()
-            with self.turn:
-                more = self._take(self._frames.frames(received)) if received else False
-
-    def _on_readable(self, fd: int) -> bool:
-        """Read once and handle the data. Returns whether to continue at once."""
-        try:
-            count = self._frames.receive(fd, self.turn)
-        except OSError as error:
-            log_broken(self.peer, error)
-            count = 0
-        if count is None:
-            return True
+    def _on_received(self, data: memoryview) -> bool:
+        """Handle data from the client. Returns whether to continue: whether it accepts the responses."""
         self._timeouts.last_received = self._now()
-        if not count:
-            self._broken = True
-            return False
-        return self._take(self._frames)
-
-    def _take(self, frames: "Iterable[tuple[int, int, int, bytes]]") -> bool:
-        """Handle data from the client. Returns whether to continue: whether it accepts the answers."""
+        if self._preface:
+            start, data = data[: len(self._preface)], data[len(self._preface) :]
+            if not self._preface.startswith(start):
+                raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "the client does not speak HTTP/2")
+            self._preface = self._preface[len(start) :]
         try:
-            for kind, flags, stream_id, payload in frames:
+            for kind, flags, stream_id, payload in self._frames.frames(data):
                 self._handle(kind, flags, stream_id, payload)
         finally:
             if self._undecided:
@@ -258,34 +232,7 @@ class Connection:
                 in_block=self._header_block is not None,
                 progress=self._frames.progress,
             )
-        return self._writer.size <= self._most_unsent
-
-    async def _read_preface(self) -> None:
-        missing = http2.PREFACE
-        while missing and not self._broken:
-            received = await self._receive(len(missing))
-            if not missing.startswith(received):
-                raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "the client does not speak HTTP/2")
-            missing = missing[len(received) :]
-
-    async def _receive(self, most: int = _READ_SIZE) -> "bytes | bytearray":
-        received: bytes | bytearray
-        try:
-            if isinstance(self._transport, trio.SocketStream):
-                received = await receive(self._transport, most)
-            else:
-                received = await self._transport.receive_some(most)
-        except BROKEN as error:
-            log_broken(self.peer, error)
-            received = b""
-        self._note_received(received)
-        return received
-
-    def _note_received(self, received: "bytes | bytearray") -> None:
-        """The client has sent something, or has ended the connection."""
-        if not received:
-            self._broken = True
-        self._timeouts.last_received = trio.current_time()
+        return self._writer.queued <= self._most_unsent
 
     async def _watch(self) -> None:
         """End a connection without preface, or one whose client exceeds a timeout."""
@@ -299,7 +246,8 @@ class Connection:
             silent = exhausted is Exhausted.SIGN_OF_LIFE
             why = "it does not answer" if silent else "no HTTP/2 preface in time"
             logger.info("closing the connection of %s: %s", self.peer, why)
-            self._break()
+            self._broken = True
+            self._read_scope.cancel()
 
     def _ping(self) -> None:
         self._writer.write_urgent(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
@@ -311,43 +259,15 @@ class Connection:
         self.write(http2.goaway(self._highest_stream, ErrorCode.ENHANCE_YOUR_CALM, reason))
         self._read_scope.cancel()
 
-    def _break(self) -> None:
-        self._broken = True
-        self._read_scope.cancel()
-
-    async def _linger(self) -> None:
-        """Let the last frames reach the client: closing a socket with unread input would discard them."""
-        if self._broken:
-            return
-        with trio.move_on_after(_LINGER):
-            while self._writer.size:
-                await self._wait_drained()
-                if self._broken:
-                    return
-            if isinstance(self._transport, trio.SocketStream):
-                try:
-                    # Not `send_eof`: it lets other tasks run, and fails if the writer gets a PING meanwhile.
-                    self._transport.socket.shutdown(socket.SHUT_WR)
-                except OSError:
-                    return
-            for _ in range(1_000):
-                if not await self._receive():
-                    return
-
     # Writing.
 
     def write(self, frames: bytes) -> None:
         """Append complete frames to the output."""
         self.flow.write(frames)
 
-    async def _wait_drained(self) -> None:
-        if self._broken:
-            return
-        await self._writer.wait_sent()
-
     async def wait_for_room(self) -> None:
         """Wait in line until `flow.send_room` may be positive."""
-        self._writer.awaited = True
+        self._writer.when_sent(self._note_sent)
         await self._waiting_for_room.park()
 
     def pass_room_on(self) -> None:
@@ -360,7 +280,7 @@ class Connection:
         if self._writer.queued <= self.limits.write_buffer // 2:
             self.pass_room_on()
         if self._waiting_for_room:
-            self._writer.awaited = True
+            self._writer.when_sent(self._note_sent)
 
     def header_prefix(self) -> bytes:
         """Return the required start of the next header block."""
@@ -374,10 +294,8 @@ class Connection:
         if not self._counted:
             return
         self._counted = False
-        account = Account(Limits())
-        self.flow.move_to(account)
-        self._writer.move_to(account)
         default = Limits()
+        self.flow.move_to(Account(default))
         self.limits = replace(self.limits, write_buffer=default.write_buffer)
         self._most_unsent = 2 * default.write_buffer
         self.flow.max_partial_bytes = default.max_partial_bytes

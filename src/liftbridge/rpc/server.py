@@ -5,7 +5,7 @@ because a log server needs back-pressure in both directions, cancellation, deadl
 less overhead (`http2`).
 
 The tasks: `serve` has one for each listener, one for each connection, and one for deadlines. A connection has
-a reader, a writer, a watchdog, and a task for each call that needs one.
+a watchdog, and a task for each call that needs one.
 
 Tests: tests/rpc/test_rpc_lifecycle.py.
 """
@@ -22,7 +22,7 @@ from typing import Any
 
 import trio
 
-from liftbridge.sockets import BROKEN, Turn
+from liftbridge.sockets import SocketConnection, Turn
 
 from .call import Guard, Methods
 from .connection import Connection, log_broken
@@ -181,17 +181,18 @@ class RpcServer:
             return
         place = _Place(self._reserve) if refusal else _Place(self._of_address, self._count)
         place.take(address)
+        transport = SocketConnection(stream.socket, self._turn)
         try:
             with place.scope:
                 crowded = partial(self._note_refusal, address, refusal) if refusal else None
-                await self._serve_stream(stream, peer, place, crowded)
-        except (*BROKEN, OSError) as error:
+                await self._serve_stream(transport, peer, place, crowded)
+        except OSError as error:
             log_broken(peer, error)
         except Exception:
             logger.exception("the connection of %s failed", peer)
         finally:
             place.leave()
-            await trio.aclose_forcefully(stream)
+            transport.close()
 
     def _count(self, change: int) -> None:
         self.connections += change
@@ -231,34 +232,27 @@ class RpcServer:
 
     async def _serve_stream(
         self,
-        stream: trio.SocketStream,
+        transport: SocketConnection,
         peer: str,
         place: "_Place",
         crowded: "Callable[[], str] | None",
     ) -> None:
-        if stream.socket.family != getattr(socket, "AF_UNIX", None):
-            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        transport: trio.abc.Stream = stream
-        certificate = None
         if self.ssl_context is not None:
             with trio.move_on_after(self._limits.handshake_timeout) as scope:
                 try:
-                    transport = tls = await shake_hands(stream, self.ssl_context)
+                    await shake_hands(transport, self.ssl_context)
                 except TlsRefusedError as error:
                     self._note_tls_refusal(client_address(peer), str(error))
                     return
             if scope.cancelled_caught:
                 logger.info("closing the connection of %s: no TLS handshake in time", peer)
                 return
-            certificate = tls.getpeercert() or None
         connection = Connection(
             transport,
             self._methods,
             self._limits,
             peer,
-            certificate,
             self._account,
-            self._turn,
             self._deadlines,
             crowded=crowded,
             on_uncount=place.leave,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from liftbridge import http2
-from liftbridge._wire import MAX_TURN_BYTES, STREAM_CHUNK, CallStream, Flow, data_frames
+from liftbridge._wire import STREAM_CHUNK, CallStream, Flow, data_frames
 from liftbridge.grpc_messages import PREFIX_SIZE
 from liftbridge.http2 import ErrorCode, StreamFailure
 
@@ -28,9 +28,6 @@ from .errors import Status, StatusCode, rpc_error
 if TYPE_CHECKING:
     from .connection import Connection
     from .inline_calls import InlineCall
-
-# With the headers of its frames, a piece fits into one turn.
-_PIECE = min(STREAM_CHUNK, MAX_TURN_BYTES - 1024)
 
 
 class Stream(CallStream):
@@ -199,11 +196,13 @@ class Stream(CallStream):
         flow = self.flow
         position, size = 0, len(view)
         while position < size:
-            count = await self._reserve(min(size - position, _PIECE))
+            count = await self._reserve(min(size - position, STREAM_CHUNK))
             self.mid_item = position + count < size
             frames = data_frames(self.id, view[position : position + count], flow.frame_size)
-            with self.connection.turn:  # the writer's task would cost a pass of the event loop
-                flow.write(frames if self.responding else self.response_headers() + frames)
+            with self.connection.turn:  # so that it is sent at once, and not in the next pass of Trio's loop
+                if not self.responding:
+                    flow.write(self.response_headers())
+                flow.write(frames)
             position += count
             flow.expect_updates(count, count == size)
             self.connection.pass_room_on()

@@ -106,7 +106,7 @@ async def test_single_batches_and_reports_pass_tls_without_the_tasks_of_the_foll
                 pass  # only credit
             assert stated == [(KEY, fetch("s1", next_offset=number + 1))]
         assert payloads == sent
-        assert tasks == {"run_rounds"} or not poller.POSSIBLE
+        assert tasks == {"serve"} or not poller.POSSIBLE
         nursery.cancel_scope.cancel()
 
 

@@ -1,5 +1,5 @@
-"""A client's connection to the gRPC server: frames of every kind, in and out of order, over a stream in
-memory.
+"""A client's connection to the gRPC server: frames of every kind, in and out of order, over a pair of
+sockets.
 
 The real `Connection` serves it, with small limits and a servicer that answers, streams, waits and takes
 batches. An input is a script of frames, so that the search need not find lengths and header blocks by chance;
@@ -28,7 +28,7 @@ from liftbridge.rpc.call import Methods
 from liftbridge.rpc.connection import Connection
 from liftbridge.rpc.inline_calls import Deadlines
 from liftbridge.rpc.limits import Account
-from liftbridge.sockets import Turn
+from liftbridge.sockets import SocketConnection, Turn
 
 INSTRUMENTED = ("liftbridge.rpc", "liftbridge.http2")
 MAX_LENGTH = 1024
@@ -216,10 +216,11 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
         for step in steps_of(script)
         for piece in (pieces(step, cuts) if isinstance(step, bytes) else [step])
     ]
-    client, server = trio.testing.memory_stream_pair()
+    near, far = trio.socket.socketpair()
+    client, server = trio.SocketStream(near), SocketConnection(far, Turn())
     account = Account(LIMITS)
     account.connections = 1
-    connection = Connection(server, METHODS, LIMITS, "test", None, account, Turn(), Deadlines())
+    connection = Connection(server, METHODS, LIMITS, "test", account, Deadlines())
     received = bytearray()
     begun = trio.current_time()
     waited = 0
@@ -227,12 +228,12 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
     async def serve() -> None:
         await connection.serve()
         connection.release()
-        await server.aclose()
 
     async def read() -> None:
-        async for part in client:
-            received.extend(part)
-            assert len(received) < OUTPUT, "the server says more than it has to"
+        with contextlib.suppress(trio.BrokenResourceError):  # the server has closed it with unread input
+            async for part in client:
+                received.extend(part)
+                assert len(received) < OUTPUT, "the server says more than it has to"
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve)
@@ -241,12 +242,15 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
             for step in steps:
                 if isinstance(step, bytes):
                     await client.send_all(step)
+                    await trio.lowlevel.checkpoint()  # so that the server reads the pieces one by one
                 else:
                     waited += step
                     await trio.sleep(step)
                     await trio.testing.wait_all_tasks_blocked()
         await trio.testing.wait_all_tasks_blocked()
-        await client.send_stream.aclose()
+        with contextlib.suppress(trio.BrokenResourceError):
+            await client.send_eof()
+    await client.aclose()
     assert trio.current_time() - begun <= waited + AN_HOUR_AND_MORE
     assert not connection._streams and connection.flow.partial_bytes == 0, "calls are left"
     assert (account.held, account.unsent) == (0, 0), "bytes are left on the account"

@@ -29,7 +29,7 @@ from liftbridge.nats.connection import NatsConnection
 from liftbridge.nats.embedded import EmbeddedNats
 from liftbridge.nats.gaps import Gaps
 from liftbridge.nats.transport import NatsCredentials, without_secrets
-from liftbridge.poller import allow_spinning, allow_staying
+from liftbridge.poller import allow_spinning
 from liftbridge.rpc import HealthServicer, RpcServer
 
 logger = logging.getLogger("liftbridge")
@@ -113,7 +113,6 @@ class Connections(Part):
 
     async def start(self) -> None:
         """Connect to NATS, and accept connections on the port. Raises ServerStartError."""
-        allow_staying()
         if self._config.busy_polling:
             allow_spinning()
         self.tasks.start_soon(self._access.certificates.run)

@@ -14,7 +14,7 @@ from typing import Protocol, TypeAlias
 
 import trio
 
-from liftbridge.client.connection import Call, Connection, open_connection
+from liftbridge.client.connection import Call, Connection
 from liftbridge.client.errors import RpcError, StatusCode, TlsError
 from liftbridge.client.options import Options
 from liftbridge.grpc_messages import message_frame
@@ -22,7 +22,7 @@ from liftbridge.rpc import RawCall, RpcFailedError
 from liftbridge.sockets import Turn
 
 from . import link_limits
-from .link_connection import read_in_poller
+from .link_connection import connect
 from .model import HandshakeError, LinkError, Purpose, Reason
 
 SERVICE = "liftbridge.Peers"
@@ -193,17 +193,12 @@ async def dial(
 
     Raises LinkError and HandshakeError, also those of `work`.
     """
-    host, port = address
-    where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
-        connection = await open_connection(where, tls, _OPTIONS[purpose])
+        connection = await connect(*address, tls, _OPTIONS[purpose], turn)
     except TlsError as error:
         raise _failed_tls(error) from error
     except RpcError as error:
         raise LinkError(error.message) from error
-    except ValueError as error:
-        raise LinkError(str(error)) from error
-    read_in_poller(connection, turn)
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)
@@ -211,7 +206,7 @@ async def dial(
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS) as scope:
                 call = await _call(connection, purpose)
             if scope.cancelled_caught:
-                failed = LinkError(f"{where} accepts connections but does not answer")
+                failed = LinkError(f"{connection.address} accepts connections but does not answer")
             else:
                 await work(DialedCall(address, connection, call))
         except (LinkError, HandshakeError) as error:

@@ -150,6 +150,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
             found = self._codec.decode_batch(description, size)
             if found is not None:
                 self._outstanding += size
+                self.turn.linger()  # for the next batch
                 self.on_batch(found[0], found[1], payload)
                 self.dealt_with(size)
                 return True

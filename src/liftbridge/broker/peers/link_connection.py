@@ -1,28 +1,71 @@
-"""Lets the poller read the connections that this server opens to others.
+"""The connection that this server opens to another: the HTTP/2 of the client on a `SocketConnection`.
 
-Tests: tests/broker/peers/test_peers_tls.py.
+Tests: tests/broker/peers/test_peers_data.py, tests/broker/peers/test_peers_tls.py.
 """
 
 from __future__ import annotations
 
-import socket
+import ssl
 from collections.abc import Callable
+from contextlib import ExitStack
 
-from liftbridge.client.connection import Connection
-from liftbridge.client.transport import SocketTransport
-from liftbridge.poller import read_ready
-from liftbridge.sockets import Turn
+import trio
+
+from liftbridge.client.connection import Connection, scheme_of
+from liftbridge.client.errors import StatusCode, TlsError, UnavailableError
+from liftbridge.client.options import Options
+from liftbridge.client.socket_errors import is_tls, words
+from liftbridge.sockets import SocketConnection, Turn
 
 
-def read_in_poller(connection: Connection, turn: Turn) -> None:
-    """Handle each read of a connection in a turn. Call it before `Connection.run`."""
+class _Transport:
+    """Adapts a `SocketConnection` to `client.transport.Transport`."""
 
-    async def watch(watched: socket.socket, callback: Callable[[], None]) -> None:
-        def on_readable() -> bool:
-            callback()
+    def __init__(self, connection: SocketConnection) -> None:
+        self._connection = connection
+        self._output = connection.output
+        self._on_sent: Callable[[], None] = lambda: None
+        self.close = connection.close
+
+    @property
+    def unsent(self) -> int:
+        # The caller may wait for room next, and it is too late to ask for a notification then.
+        self._output.when_sent(self._on_sent)
+        return self._output.queued
+
+    def write(self, data: bytes) -> None:
+        self._output.write(data)
+
+    write_now = write  # the end of the turn is soon enough
+
+    async def run(self, take: Callable[[bytes], None], on_sent: Callable[[], None]) -> None:
+        def on_data(data: memoryview) -> bool:
+            take(bytes(data))
             return True
 
-        await read_ready(watched.fileno(), on_readable, turn)
+        self._on_sent = on_sent
+        await self._connection.read(on_data)
 
-    assert isinstance(connection.transport, SocketTransport)
-    connection.transport.watch = watch
+
+async def connect(
+    host: str, port: int, tls: ssl.SSLContext | None, options: Options, turn: Turn
+) -> Connection:
+    """Connect to a server; the caller then runs `Connection.run`. Raises UnavailableError or TlsError."""
+    address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    try:
+        with trio.fail_after(options.connect_timeout), ExitStack() as on_failure:
+            connection = await SocketConnection.connect(host, port, turn)
+            on_failure.callback(connection.close)
+            if tls is not None:
+                session = await connection.start_tls(tls, host)
+                if session.selected_alpn_protocol() not in ("h2", None):
+                    text = f"cannot connect to {address}: it does not offer HTTP/2 over TLS"
+                    raise TlsError(StatusCode.UNAVAILABLE, text)
+            on_failure.pop_all()
+    except trio.TooSlowError:
+        text = f"cannot connect to {address}: no answer in {options.connect_timeout:g} s"
+        raise UnavailableError(StatusCode.UNAVAILABLE, text) from None
+    except (OSError, ValueError) as error:  # the second for an invalid host name
+        kind = TlsError if is_tls(error) else UnavailableError
+        raise kind(StatusCode.UNAVAILABLE, f"cannot connect to {address}: {words(error)}") from error
+    return Connection(_Transport(connection), address, scheme_of(tls), options)
