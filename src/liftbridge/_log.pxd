@@ -13,6 +13,7 @@ cdef class BatchBuilder:
     cdef readonly int64_t max_timestamp  # the largest
     cdef uint16_t attributes     # BATCH_TOMBSTONES, BATCH_EXPIRY, BATCH_IDS and BATCH_NUMBERS
 
+    cpdef void reset(self) noexcept
     cdef void _clear(self) noexcept
     cdef int _grow(self, size_t needed) except -1 nogil
 
@@ -31,6 +32,25 @@ cdef class BatchBuilder:
         int64_t timestamp, int64_t expiry,
         uint64_t producer, uint64_t place,
     ) except -1 nogil
+
+
+cdef class Appender:
+    cdef readonly object _state  # a LogTail
+    cdef readonly object sync_lock
+    cdef public list unsynced
+    cdef public bint used
+    cdef public int64_t synced_offset
+    cdef public uint64_t _written_bytes    # since the log was opened
+    cdef public uint64_t _synced_bytes
+    cdef public uint64_t _next_checkpoint  # the end of the active segment from which a sync writes its index
+    # Between `begin_sync` and `end_sync`: the segment, and the next offset and the written bytes at the beginning.
+    cdef object syncing
+    cdef int64_t syncing_offset
+    cdef uint64_t syncing_bytes
+
+    cdef int64_t next_offset(self) noexcept
+    cpdef int64_t append(self, BatchBuilder builder, uint64_t epoch=*) except -1
+    cpdef int _note_synced(self, int64_t offset, uint64_t written_bytes) except -1
 
 
 cdef enum:

@@ -1,8 +1,9 @@
 """Types of the C core of the commit log. `_log.pyx` documents the functions."""
 
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from typing_extensions import Buffer
 
@@ -211,7 +212,6 @@ class Segment:
     def check_last(self) -> None: ...
     def index_bytes(self) -> bytes: ...
     def is_old(self, now: int, max_age: int) -> bool: ...
-    def is_full(self, size: int, now: int, max_bytes: int, max_age: int) -> bool: ...
     def load(
         self,
         entries: Buffer,
@@ -302,5 +302,30 @@ class OriginalMessages:
 
 class SyncThread:
     def fileno(self) -> int: ...
-    def begin(self, fd: int) -> None: ...
-    def end(self) -> int: ...
+    def begin(self, descriptors: list[int]) -> None: ...
+    def end(self) -> list[int]: ...
+
+class LogTail:
+    lock: Final[threading.Lock]
+    failed: Exception | None
+    read_only: OSError | None
+    closed: bool
+    segments: Any
+    options: Any
+    def is_full(self, size: int, timestamp: int) -> bool: ...
+
+class Appender:
+    _state: Any
+    sync_lock: Final[threading.Lock]
+    unsynced: list[Any]
+    unsynced_bytes: Final[int]
+    used: bool
+    synced_offset: int
+    _written_bytes: int
+    _synced_bytes: int
+    _next_checkpoint: int
+    def __init__(self, state: LogTail) -> None: ...
+    def append(self, builder: BatchBuilder, epoch: int = 0) -> int: ...
+    def begin_sync(self) -> int | None: ...
+    def end_sync(self, error: int) -> int: ...
+    def _note_synced(self, offset: int, written_bytes: int) -> int: ...

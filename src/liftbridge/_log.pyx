@@ -24,7 +24,7 @@ from libc.string cimport memcmp, memcpy, memset
 from posix.unistd cimport close
 
 import os
-import sys
+import threading
 
 cdef extern from "native/crc32c.h" nogil:
     const char* crc32c_chosen_name
@@ -425,7 +425,7 @@ cdef class BatchBuilder:
         """Bytes of the batch, with its header."""
         return self.length
 
-    def reset(self):
+    cpdef void reset(self) noexcept:
         """Remove all records, and keep the buffer. If it is far too large, it shrinks."""
         cdef uint8_t* buf
         if self.capacity > BUILDER_KEPT_CAPACITY and self.length < self.capacity // 4:
@@ -601,6 +601,7 @@ cdef class Segment:
     cdef size_t index_capacity
     cdef epoch_entry* epoch_list
     cdef size_t epoch_count
+    cdef size_t epoch_capacity
 
     def __cinit__(
         self, source, path, int64_t base_offset, *,
@@ -658,6 +659,9 @@ cdef class Segment:
         Raises OSError if the write fails, and truncates the file to its previous end. If that fails, too, `failed` is
         set, and the Segment accepts no more batches. Raises ValueError if the batch cannot follow the last one.
         """
+        self._append(builder, base_offset, epoch)
+
+    cdef int _append(self, BatchBuilder builder, int64_t base_offset, uint64_t epoch) except -1:
         cdef batch_info info
         if builder.count == 0:
             raise ValueError("a batch without records cannot be appended")
@@ -671,9 +675,8 @@ cdef class Segment:
         raise_timestamps(&info, self.last_timestamp)
         info.epoch = epoch
         if self.encodes:
-            self._write_encoded(builder.buf + BATCH_HEADER, &info)
-        else:
-            self._write(builder.buf, builder.length, &info)
+            return self._write_encoded(builder.buf + BATCH_HEADER, &info)
+        return self._write(builder.buf, builder.length, &info)
 
     def append_control(self, uint64_t epoch, int64_t timestamp):
         """Append a control batch, which marks the start of a leader epoch and has no offset of its own.
@@ -855,10 +858,12 @@ cdef class Segment:
                 raise MemoryError
             self.index = <index_entry*>grown
             self.index_capacity = capacity
-        grown = realloc(self.epoch_list, (self.epoch_count + more) * sizeof(epoch_entry))
-        if grown == NULL:
-            raise MemoryError
-        self.epoch_list = <epoch_entry*>grown
+        if self.epoch_count + more > self.epoch_capacity:
+            grown = realloc(self.epoch_list, (self.epoch_count + more) * sizeof(epoch_entry))
+            if grown == NULL:
+                raise MemoryError
+            self.epoch_list = <epoch_entry*>grown
+            self.epoch_capacity = self.epoch_count + more
         return 0
 
     cdef void _note(self, const batch_info* info, uint64_t position) noexcept nogil:
@@ -1043,7 +1048,7 @@ cdef class Segment:
         """Return the index as bytes, for `load`."""
         return PyBytes_FromStringAndSize(<char*>self.index, self.index_count * sizeof(index_entry))
 
-    def is_old(self, int64_t now, int64_t max_age) -> bool:
+    cpdef bint is_old(self, int64_t now, int64_t max_age) noexcept:
         """Return whether a new segment has to begin at a time, because the first record is `max_age` ns old.
 
         0 means no maximum age.
@@ -1055,12 +1060,6 @@ cdef class Segment:
         if self.index_count and self.last_timestamp > future and self.last_timestamp > self.index[0].before:
             return True  # the clock was set back: the creation of the next segment shows the age of this one
         return 0 < max_age <= now - begun
-
-    def is_full(self, size_t size, int64_t now, uint64_t max_bytes, int64_t max_age) -> bool:
-        """Return whether a new segment has to begin for `size` more bytes with records from `now` on."""
-        # The index has 32 bits for offsets, and gaps may use many.
-        wide = self.next_offset - self.base_offset > INT32_MAX
-        return wide or self.end - FIRST_POSITION + size > max_bytes or self.is_old(now, max_age)
 
     @property
     def epochs(self):
@@ -1116,7 +1115,7 @@ cdef class Segment:
         self.index = index
         self.index_count = self.index_capacity = number
         self.epoch_list = epoch_list
-        self.epoch_count = epoch_count
+        self.epoch_count = self.epoch_capacity = epoch_count
         self.next_offset = next_offset
         self.end = end
         self.last_position = last_position
@@ -1589,6 +1588,7 @@ cdef class Segment:
             free(w.data)
 
 
+include "native/log_append.pxi"
 include "native/log_compact.pxi"
 include "native/log_digest.pxi"
 include "native/log_original.pxi"

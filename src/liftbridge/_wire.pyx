@@ -10,6 +10,7 @@ The parts are in files of their own, which are included below:
   returns control lines (PING, -ERR, ...) to Python.
 * `PartitionSink` adds the messages of one partition to a `BatchBuilder`, and their acks to an `AckQueue`.
 * `AckQueue` keeps encoded acks until they may be sent.
+* `Committer` appends those batches and releases the acks. `ReplicaProgress` has the offsets and times that it moves.
 * `put_answer` encodes acks for publishers that were written for JetStream.
 * `PublishCall` and `AckRouter` convert publish requests to NATS messages, and acks to publish responses.
 * `reason_code` gives negative acks their machine-readable reason.
@@ -45,8 +46,8 @@ from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
 from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
 from liftbridge._log cimport (
-    ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, NUMBER_UNKNOWN, BatchBuilder, KnownMessages,
-    crc32c_update,
+    ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, NUMBER_UNKNOWN, Appender, BatchBuilder,
+    KnownMessages, crc32c_update,
 )
 
 cdef enum:
@@ -112,6 +113,8 @@ include "native/wire_nats_headers.pxi"
 include "native/wire_jetstream.pxi"
 include "native/wire_plain.pxi"
 include "native/wire_partition.pxi"
+include "native/wire_progress.pxi"
+include "native/wire_commit.pxi"
 include "native/wire_nats.pxi"
 include "native/wire_grpc.pxi"
 include "native/wire_jobs.pxi"

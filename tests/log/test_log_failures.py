@@ -4,7 +4,6 @@ import errno
 import os
 import resource
 from contextlib import contextmanager
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -162,34 +161,24 @@ def test_closed_log_refuses_all_operations(tmp_path):
         log.maintenance.retain(0, 0)
 
 
-class ReadOnlySegment:
-    """The active segment on a file system that has just become read-only: neither a write nor a cut works."""
-
-    failed = True
-
-    def __init__(self, segment):
-        self._segment = segment
-
-    def __getattr__(self, name):
-        return getattr(self._segment, name)
-
-    def append(self, *_):
-        raise OSError(errno.EROFS, "Read-only file system")
-
-
 def test_log_on_a_read_only_file_system_can_be_read(tmp_path, monkeypatch):
     log = open_log(tmp_path)
     log.writer.append(numbered(0, 3))
     log.writer.sync()
     flags = os.statvfs(tmp_path).f_flag
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=flags | os.ST_RDONLY))
-    whole = log.segments
-    log._state.segments = replace(whole, active=ReadOnlySegment(whole.active))
-    for _ in range(2):
-        with pytest.raises(OSError) as caught:
-            log.writer.append(numbered(3, 1))
-        assert caught.value.errno == errno.EROFS
-    log._state.segments = whole
+    note_failed_write, active = log.writer._note_failed_write, log.segments.active
+
+    def as_read_only(segment, error):
+        error.errno = errno.EROFS
+        note_failed_write(segment, error)
+
+    monkeypatch.setattr(log.writer, "_note_failed_write", as_read_only)
+    with descriptor_replaced(active.fileno(), active.path, os.O_RDONLY):  # neither a write nor a cut works
+        for _ in range(2):
+            with pytest.raises(OSError) as caught:
+                log.writer.append(numbered(3, 1))
+            assert caught.value.errno == errno.EROFS
     assert (log.failed, log.writer.sync()) == (None, 3)
     assert numbers(read_all(log)) == [0, 1, 2]
     # The failed write may have left something, so the log has to be opened again.

@@ -9,7 +9,8 @@ from log_helpers import numbered, open_log
 from test_log_failures import descriptor_replaced
 
 from liftbridge.log import Flusher, LogFailedError
-from liftbridge.log.flusher import MAX_LOGS, REMEMBERED_LATENCIES
+from liftbridge.log.flusher import MAX_LOGS
+from liftbridge.log.open_files import OpenFiles
 from liftbridge.poller import POSSIBLE
 from liftbridge.sockets import Turn
 
@@ -59,7 +60,7 @@ async def test_requests_before_a_flush_share_it(nursery, log):
     await waiter.called()
     assert (waiter.synced, waiter.errors) == ([100], [])
     assert log.synced_offset == 100
-    assert len(flusher.latencies()) == 1
+    assert sum(flusher.counts) == 1
 
 
 async def test_request_during_a_flush_joins_the_next_one(nursery, log):
@@ -75,7 +76,7 @@ async def test_request_during_a_flush_joins_the_next_one(nursery, log):
     await waiter.called()
     await waiter.called()
     assert waiter.synced == [1, 1]
-    assert len(flusher.latencies()) == 2
+    assert sum(flusher.counts) == 2
 
 
 async def test_waiting_ack_does_not_wait_for_thousands_of_others(nursery, mock_clock):
@@ -122,7 +123,7 @@ async def test_a_single_file_is_synced_without_a_worker(nursery, log, monkeypatc
         flusher.request(log.writer, waiter.done, waiter.failed)
         await waiter.called()
     assert (waiter.synced, waiter.errors, log.synced_offset) == ([1, 2, 3, 4, 5], [], 5)
-    assert len(flusher.latencies()) == 5
+    assert sum(flusher.counts) == 5
 
 
 async def test_a_single_file_that_cannot_be_synced_fails_its_log(nursery, tmp_path):
@@ -150,7 +151,7 @@ async def test_log_is_closed_after_its_running_sync(log):
         closing.start_soon(trio.to_thread.run_sync, log.close)
         await trio.testing.wait_all_tasks_blocked(0.01)
         assert not log._state.closed
-        assert log.writer.end_sync(begun, None) == 1
+        assert log.writer.end_sync(0) == 1
 
 
 async def test_failed_sync_affects_only_its_log(nursery, tmp_path):
@@ -322,15 +323,38 @@ async def test_callback_can_append_and_request_a_sync(nursery, log):
     flusher.request(log.writer, done, pytest.fail)
     await nursery.start(flusher.run)
     await finished.wait()
-    assert len(flusher.latencies()) == 10
+    assert sum(flusher.counts) == 10
 
 
-async def test_number_of_stored_latencies_is_limited(log):
-    flusher, waiter = Flusher(), Waiter()
-    flusher._latencies.extend(range(REMEMBERED_LATENCIES))
-    flusher.request(log.writer, waiter.done, waiter.failed)
-    await flusher.drain()
-    latencies = flusher.latencies()
-    assert len(latencies) == REMEMBERED_LATENCIES
-    assert latencies[0] == 1
-    assert latencies[-1] < 1
+@pytest.mark.skipif(not POSSIBLE, reason="there is no poller, whose thread does it")
+async def test_flush_of_many_logs_needs_a_worker_only_for_a_new_segment(nursery, tmp_path, monkeypatch):
+    flusher, good, bad = Flusher(), Waiter(), Waiter()
+    logs = [open_log(tmp_path / str(n)) for n in range(12)]
+    await nursery.start(flusher.run)
+    for log in logs:
+        log.writer.append(numbered(0, 3))
+    logs[0].writer.roll(1)
+    with (
+        monkeypatch.context() as patch,
+        descriptor_replaced(logs[4].segments.active.fd, "/dev/null", os.O_RDWR),
+    ):
+        for log in logs:
+            waiter = bad if log is logs[4] else good
+            flusher.request(log.writer, waiter.done, waiter.failed)
+        for log in logs[1:]:
+            patch.setattr(log.writer, "sync", None)
+        await flusher.drain()
+    assert (good.synced, good.errors, bad.synced) == ([3] * 11, [], [])
+    assert [type(error) for error in bad.errors] == [LogFailedError]
+    assert not logs[0].writer.unsynced
+    for log in logs:
+        log.close()
+
+
+def test_making_room_does_not_wait_for_a_sync_that_this_thread_has_to_end(log):
+    files = OpenFiles(capacity=0)
+    log.writer.append(numbered(0, 1))
+    assert log.writer.begin_sync() is not None
+    files.add(log.writer)
+    files.make_room()
+    assert log.writer.end_sync(0) == 1

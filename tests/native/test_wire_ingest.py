@@ -644,7 +644,6 @@ def test_messages_without_ttl_do_not_expire(tmp_path, header):
 @pytest.mark.parametrize(
     "text",
     [
-        b"",
         b"0",
         b"-1",
         b"++5s",

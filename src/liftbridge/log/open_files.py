@@ -89,7 +89,8 @@ class OpenFiles:
     def _close_file(self, log: LogWriter, may_sync: bool) -> bool:
         if log.release_descriptor():
             return True
-        if not may_sync:
+        # The event loop must not wait for a sync that has begun, because it may have to end that sync itself.
+        if not may_sync or log.sync_lock.locked():
             return False
         with suppress(LogError):  # the next user of the log gets the error
             log.sync()

@@ -76,6 +76,11 @@ class LogOptions:
         share = max(self.retention_max_bytes // SEGMENTS_PER_LIMIT, MIN_LIMITED_SEGMENT_BYTES)
         return min(self.segment_max_bytes, share)
 
+    @property
+    def limited_segment_bytes(self) -> int:
+        """The size at which a segment ends that has `segment_messages`."""
+        return min(self.segment_bytes, MIN_LIMITED_SEGMENT_BYTES)
+
     @cached_property
     def segment_messages(self) -> float:
         """The number of messages from which a segment ends at `MIN_LIMITED_SEGMENT_BYTES` already."""

@@ -15,13 +15,12 @@ Tests: tests/log/test_log_machine.py.
 from __future__ import annotations
 
 import os
-import threading
 import uuid
 from bisect import bisect_right
 from dataclasses import dataclass
 from pathlib import Path
 
-from liftbridge._log import KnownMessages, Segment
+from liftbridge._log import KnownMessages, LogTail, Segment
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.errors import LogClosedError, LogFailedError
 from liftbridge.log.header import SegmentHeader
@@ -60,7 +59,7 @@ class Segments:
         return self.sealed[bisect_right(self.sealed, offset, key=lambda segment: segment.base_offset) - 1]
 
 
-class LogState:
+class LogState(LogTail):
     """The state of one log.
 
     Attributes:
@@ -77,6 +76,9 @@ class LogState:
         closed: whether `Log.close` was called.
         lock: held during each change. Only a truncation waits for the disk while it holds the lock.
     """
+
+    options: LogOptions
+    segments: Segments
 
     def __init__(
         self,
@@ -100,10 +102,6 @@ class LogState:
         self.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
         self.erased: tuple[int, ...] = ()
         self.replacements = 0
-        self.failed: Exception | None = None
-        self.read_only: OSError | None = None
-        self.closed = False
-        self.lock = threading.Lock()
 
     def header(self, base_offset: int, created: int, end_offset: int = -1) -> SegmentHeader:
         return SegmentHeader(self.stream_id, self.partition, base_offset, created, end_offset)

@@ -1,16 +1,24 @@
-# Syncs of single files in a thread without the GIL. Part of `_log.pyx`.
+# Syncs of files in a thread without the GIL. Part of `_log.pyx`.
 #
 # A thread of Python would have to wait for the GIL twice, which takes longer than a sync on a fast disk.
 
 cdef extern from "native/sync.h" nogil:
+    ctypedef struct sync_file:
+        int fd
+        int error
+
+    ctypedef struct sync_job:
+        size_t count
+        sync_file* files
+
     int sync_start(int jobs, int results)
 
 
 cdef class SyncThread:
-    """Syncs one file at a time.
+    """Syncs one list of files at a time (`native/sync.h`).
 
-    `fileno()` becomes readable when the sync that `begin` has started is over. Then `end` returns the result. Raises
-    OSError if no thread or no file descriptor is available.
+    `fileno()` becomes readable when the sync that `begin` has started is over. Then `end` returns the results.
+    Raises OSError if no thread or no file descriptor is available.
     """
 
     cdef int jobs     # written to
@@ -37,10 +45,28 @@ cdef class SyncThread:
     def fileno(self) -> int:
         return self.results
 
-    def begin(self, int fd) -> None:
-        """Sync a file, which must stay open until `end`."""
-        os.write(self.jobs, (<char*> &fd)[:sizeof(fd)])
+    def begin(self, list descriptors not None) -> None:
+        """Sync files, which must stay open until `end`."""
+        cdef size_t i, count = len(descriptors)
+        cdef sync_job* job = <sync_job*> calloc(1, sizeof(sync_job) + count * sizeof(sync_file))
+        if job == NULL:
+            raise MemoryError
+        try:
+            job.count = count
+            for i in range(count):
+                job.files[i].fd = descriptors[i]
+            os.write(self.jobs, (<char*> &job)[:sizeof(job)])
+        except BaseException:
+            free(job)
+            raise
 
-    def end(self) -> int:
-        """Wait for the sync, and return 0 or the errno."""
-        return int.from_bytes(os.read(self.results, sizeof(int)), sys.byteorder)
+    def end(self) -> list:
+        """Wait for the sync, and return 0 or the errno for each file."""
+        cdef sync_job* job = NULL
+        cdef bytes pointer = os.read(self.results, sizeof(job))
+        assert len(pointer) == sizeof(job), "the thread has ended"
+        memcpy(&job, PyBytes_AS_STRING(pointer), sizeof(job))
+        try:
+            return [job.files[i].error for i in range(job.count)]
+        finally:
+            free(job)

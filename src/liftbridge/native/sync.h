@@ -1,4 +1,14 @@
-/* A thread that syncs files without the GIL (log_sync.pxi). */
+/*
+ * A thread that syncs files without the GIL (log_sync.pxi).
+ *
+ * An fdatasync writes the data of one file, then its metadata, and then empties the cache of the drive. For many files,
+ * one syncfs does the same with far fewer requests. But it also waits for everything else that is unwritten on the file
+ * system, and it cannot say which file has failed. So it is used only while little else is unwritten, and only its
+ * success counts: otherwise each file gets its fdatasync.
+ *
+ * Invariant: the first error of a file is its result. The kernel reports a failed write only once for each descriptor.
+ * syncfs does not use up that report, but sync_file_range does.
+ */
 #ifndef LIFTBRIDGE_SYNC_H
 #define LIFTBRIDGE_SYNC_H
 
@@ -6,15 +16,30 @@
 #include <fcntl.h>
 #include <pthread.h>
 #include <signal.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <unistd.h>
 
+#define SYNC_THREADS 4 /* the file system merges concurrent fdatasync calls into few commits of its journal */
+
 typedef struct {
-    int jobs;    /* the thread reads file descriptors here */
-    int results; /* it writes 0 or an errno here */
+    int fd;
+    int error; /* the result: 0 or an errno */
+} sync_file;
+
+typedef struct {
+    size_t count;
+    size_t next; /* the first file that no thread has taken */
+    sync_file files[];
+} sync_job;
+
+typedef struct {
+    int jobs;    /* the thread reads pointers to jobs here */
+    int results; /* it writes them here when they are done */
 } sync_pipes;
 
-static int sync_file(int fd) {
+static int sync_data(int fd) {
 #ifdef __APPLE__
     return fcntl(fd, F_FULLFSYNC) == -1 ? errno : 0; /* on macOS, fsync does not empty the cache of the drive */
 #else
@@ -22,13 +47,114 @@ static int sync_file(int fd) {
 #endif
 }
 
-static void *sync_files(void *argument) {
+#ifdef __linux__
+#include <sys/stat.h>
+#include <sys/utsname.h>
+#include <sys/vfs.h>
+
+#define SYNCFS_FILES 8          /* fewer files are synced as fast one by one */
+#define SYNCFS_KIB_PER_FILE 256 /* a disk writes about so much in the time of one fdatasync */
+#define EXT4_MAGIC 0xEF53
+#define XFS_MAGIC 0x58465342
+
+/* Before Linux 5.17, syncfs ignores some errors. */
+static int syncfs_reports_errors(void) {
+    struct utsname system;
+    int major, minor;
+    return uname(&system) == 0 && sscanf(system.release, "%d.%d", &major, &minor) == 2 &&
+           (major > 5 || (major == 5 && minor >= 17));
+}
+
+/* Whether all files are on one file system whose syncfs is known to be durable. That of FUSE, for example, is not. */
+static int share_file_system(const sync_job *job) {
+    struct statfs system;
+    struct stat first, each;
+    if (fstatfs(job->files[0].fd, &system) < 0 || (system.f_type != EXT4_MAGIC && system.f_type != XFS_MAGIC) ||
+        fstat(job->files[0].fd, &first) < 0)
+        return 0;
+    for (size_t i = 1; i < job->count; i++)
+        if (fstat(job->files[i].fd, &each) < 0 || each.st_dev != first.st_dev)
+            return 0;
+    return 1;
+}
+
+/* Whether at most so many KiB wait to be written on this machine. Linux has no such figure for one file system. */
+static int little_is_unwritten(unsigned long long most) {
+    char text[4096];
+    const char *dirty, *writeback;
+    ssize_t length;
+    int fd = open("/proc/meminfo", O_RDONLY | O_CLOEXEC);
+    if (fd < 0)
+        return 0;
+    length = read(fd, text, sizeof(text) - 1);
+    close(fd);
+    text[length < 0 ? 0 : length] = 0;
+    dirty = strstr(text, "\nDirty:");
+    writeback = strstr(text, "\nWriteback:");
+    return dirty && writeback &&
+           strtoull(strchr(dirty, ':') + 1, NULL, 10) + strtoull(strchr(writeback, ':') + 1, NULL, 10) <= most;
+}
+
+/* Calls sync_file_range for all files. Returns whether that has worked for each. */
+static int sync_ranges(sync_job *job, unsigned flags) {
+    int worked = 1;
+    for (size_t i = 0; i < job->count; i++) {
+        if (job->files[i].error == 0 && sync_file_range(job->files[i].fd, 0, 0, flags) == 0)
+            continue;
+        worked = 0;
+        if (job->files[i].error == 0 && errno != ENOSYS && errno != EPERM) /* a sandbox may lack the call */
+            job->files[i].error = errno;
+    }
+    return worked;
+}
+
+/* Syncs all files with one syncfs, if that is safe and faster. Returns whether all are on disk. */
+static int sync_together(sync_job *job) {
+    if (job->count < SYNCFS_FILES || !syncfs_reports_errors() ||
+        !little_is_unwritten(job->count * SYNCFS_KIB_PER_FILE) || !share_file_system(job))
+        return 0;
+    /* The first call reports a failure to allocate blocks, and the last a failure to write them. */
+    if (!sync_ranges(job, SYNC_FILE_RANGE_WRITE) || syncfs(job->files[0].fd) < 0 ||
+        !sync_ranges(job, SYNC_FILE_RANGE_WAIT_BEFORE))
+        return 0;
+    /* syncfs succeeds on a file system that an error has made read-only. And ext4 without a journal writes inodes after
+     * it has emptied the cache of the drive. One fdatasync covers both. */
+    job->files[0].error = sync_data(job->files[0].fd);
+    return job->files[0].error == 0;
+}
+#else
+static int sync_together(sync_job *job) { return 0; }
+#endif
+
+static void *sync_share(void *argument) {
+    sync_job *job = argument;
+    size_t i;
+    while ((i = __atomic_fetch_add(&job->next, 1, __ATOMIC_RELAXED)) < job->count)
+        if (job->files[i].error == 0)
+            job->files[i].error = sync_data(job->files[i].fd);
+    return NULL;
+}
+
+/* Syncs each file that has not failed yet. If no more threads can start, this one does it all. */
+static void sync_each(sync_job *job) {
+    pthread_t helpers[SYNC_THREADS - 1];
+    size_t started = 0;
+    while (started + 1 < SYNC_THREADS && started + 1 < job->count &&
+           pthread_create(&helpers[started], NULL, sync_share, job) == 0)
+        started++;
+    sync_share(job);
+    while (started)
+        pthread_join(helpers[--started], NULL);
+}
+
+static void *sync_jobs(void *argument) {
     sync_pipes pipes = *(sync_pipes *)argument;
-    int fd, result;
+    sync_job *job;
     free(argument);
-    while (read(pipes.jobs, &fd, sizeof(fd)) == sizeof(fd)) {
-        result = sync_file(fd);
-        if (write(pipes.results, &result, sizeof(result)) != sizeof(result))
+    while (read(pipes.jobs, &job, sizeof(job)) == sizeof(job)) {
+        if (!sync_together(job))
+            sync_each(job);
+        if (write(pipes.results, &job, sizeof(job)) != sizeof(job))
             break; /* the reader is gone */
     }
     close(pipes.jobs);
@@ -49,7 +175,7 @@ static int sync_start(int jobs, int results) {
     /* The main thread of Python handles signals. */
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    failed = pthread_create(&thread, NULL, sync_files, pipes);
+    failed = pthread_create(&thread, NULL, sync_jobs, pipes);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (failed)
         free(pipes);

@@ -100,7 +100,7 @@ cdef class AckQueue:
             if self.data.capacity > 4 * BATCH_BYTES and self.data.length == 0:
                 bytes_free(&self.data)
 
-    def release(self, int64_t below, int64_t now) -> bytes:
+    cpdef bytes release(self, int64_t below, int64_t now):
         """Return the acks of all messages below an offset, as NATS protocol bytes.
 
         `now` is the commit timestamp in ns. `router` has got those for calls of this server, and its owner has to be
@@ -751,6 +751,9 @@ cdef class PartitionSink(Sink):
                 status = self.push_ack(self.commit_acks, &envelope, subject, subject_length, offset, now)
             if status < 0:
                 return out_of_memory()
+        return self.is_full()
+
+    cdef inline bint is_full(self) noexcept nogil:
         return self.builder.count >= self.batch_max_messages or self.builder.length >= BATCH_BYTES
 
     cdef void take_copy(self, Envelope* envelope) noexcept nogil:
@@ -871,6 +874,7 @@ cdef class PartitionSink(Sink):
         The ack of a message that was too large has no commit timestamp.
         """
         cdef size_t length
+        cdef const char* why = NULL
         cdef size_t commit = 1 + TIMESTAMP_BYTES if error != ACK_TOO_LARGE else 0
         if now < MIN_TIMESTAMP:
             now = MIN_TIMESTAMP
@@ -880,11 +884,12 @@ cdef class PartitionSink(Sink):
         entry.json = envelope.json
         if envelope.json:
             return self.encode_answer(b, base, entry, envelope, error, reason, reason_length, duplicate)
+        why = reason_code_of_ack(error, reason, reason_length)
         length = (
             ENVELOPE_HEADER + field_size(self.stream_length) + field_size(self.base_length)
             + field_size(subject_length) + number_size(<uint64_t> entry.offset) + field_size(envelope.inbox_length)
             + field_size(envelope.correlation_length) + number_size(<uint64_t> envelope.policy)
-            + number_size(<uint64_t> reception) + commit + number_size(error)
+            + number_size(<uint64_t> reception) + commit + number_size(error) + reason_code_size(why)
         )
         if reason_length:
             length += LATE_TAG_BYTES + varint_size(reason_length) + reason_length
@@ -923,6 +928,7 @@ cdef class PartitionSink(Sink):
             patch_timestamp(b.data + b.length, now)
             b.length += TIMESTAMP_BYTES
         put_number(b, 10, <uint64_t> error)
+        put_reason_code(b, why)
         if reason_length:
             put_varint(b, (REASON_FIELD << 3) | 2)
             put_varint(b, reason_length)
@@ -960,7 +966,7 @@ cdef class PartitionSink(Sink):
         entry.end = base + b.length
         return 1
 
-    def release(self, int64_t leader, int64_t committed, int64_t now) -> bytes:
+    cpdef bytes release(self, int64_t leader, int64_t committed, int64_t now):
         """Return the acks of messages below these offsets, by ack policy, as NATS protocol bytes. `now` is the commit
         timestamp.
 
@@ -978,15 +984,19 @@ cdef class PartitionSink(Sink):
     @property
     def acks_wait(self) -> bool:
         """Whether messages wait for an ack."""
+        return self.has_acks()
+
+    cdef inline bint has_acks(self) noexcept:
         return self.leader_acks.count > self.leader_acks.head or self.commit_acks.count > self.commit_acks.head
 
-    def appended(self, int64_t next_offset) -> None:
+    cpdef int appended(self, int64_t next_offset) except -1:
         """The batch was appended, and this is the next offset of the log."""
         assert next_offset == self.batch_offset + self.builder.count, (
             f"the log is at {next_offset}, acks were encoded up to {self.batch_offset + self.builder.count}"
         )
         self.batch_offset = next_offset
         self.builder.reset()
+        return 0
 
     def skip_to(self, int64_t next_offset) -> None:
         """Something else was appended, and this is the next offset of the log. No message may be waiting."""

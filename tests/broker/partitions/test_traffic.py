@@ -2,11 +2,11 @@
 
 import pytest
 
-from liftbridge.broker.partitions.traffic import Meter
+from liftbridge._wire import TrafficMeter
 
 
 def test_steady_rate_is_measured_after_one_second():
-    meter = Meter(0.0)
+    meter = TrafficMeter(0.0)
     for tenth in range(10, 3000):
         now = tenth / 10
         meter.add(10, 1000, now)
@@ -15,7 +15,7 @@ def test_steady_rate_is_measured_after_one_second():
 
 
 def test_rate_falls_to_zero_without_messages():
-    meter = Meter(0.0)
+    meter = TrafficMeter(0.0)
     for second in range(40):
         meter.add(1, 100, float(second))
     assert meter.rates(45.0)[0] > 0
@@ -25,6 +25,6 @@ def test_rate_falls_to_zero_without_messages():
 
 
 def test_first_message_does_not_cause_a_high_rate():
-    meter = Meter(0.0)
+    meter = TrafficMeter(0.0)
     meter.add(1, 100, 0.001)
     assert meter.rates(0.002) == (1, 100)

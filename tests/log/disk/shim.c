@@ -621,6 +621,16 @@ int fdatasync(int fd)
 
 /* ---- what is not modelled ---- */
 
+/* The caller then has to sync each file. test_log_sync_thread.py tests its use of syncfs. */
+int syncfs(int fd)
+{
+    char buffer[PATH_MAX];
+    if (path_of(fd, buffer) == NULL)
+        return REAL(syncfs)(fd);
+    errno = ENOSYS;
+    return -1;
+}
+
 int linkat(int from_directory, const char *from, int to_directory, const char *to, int flags)
 {
     char one[PATH_MAX], other[PATH_MAX];

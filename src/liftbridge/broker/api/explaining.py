@@ -1,7 +1,7 @@
 """Finds out the history of one message: `ExplainMessage`.
 
 Any server can be asked. It asks every replica what its log has at the offset, and when it synced and
-committed that (`partitions/timeline.py`). The leader's answer describes the message. Without it, that of
+committed that (`Timeline` in `_wire`). The leader's answer describes the message. Without it, that of
 another replica does.
 
 Invariants:

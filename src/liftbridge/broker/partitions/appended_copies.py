@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from liftbridge._wire import ttl_of
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.log import BatchBuilder, Log, LogError
 from liftbridge.metadata.errors import invalid
 from liftbridge.metadata.words import ADDED_HEADERS
@@ -26,7 +26,7 @@ MOST_LEFT_OUT = 1 << 36
 
 
 def append_copies(
-    leading: Leading, log: Log, messages: Iterable[api_pb2.Message], next_offset: int = 0
+    leading: LeaderRole, log: Log, messages: Iterable[api_pb2.Message], next_offset: int = 0
 ) -> None:
     """Append the messages that the log does not have, in batches without gaps. The partition has to refuse
     new messages. It continues at `next_offset`, if that is behind them.

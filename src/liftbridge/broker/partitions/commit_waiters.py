@@ -27,35 +27,33 @@ raise, and it does not wake or cancel tasks that wait for the partition."""
 
 
 class CommitWaiters:
-    """The tasks that wait for one partition."""
+    """The tasks that wait for one partition. `waiting` always is the same object, so C can check it."""
 
-    __slots__ = ("_waiting",)
+    __slots__ = ("waiting",)
 
     def __init__(self) -> None:
-        self._waiting: dict[trio.lowlevel.Task, OnCommit | None] = {}
+        self.waiting: dict[trio.lowlevel.Task, OnCommit | None] = {}
 
     async def wait(self, on_commit: OnCommit | None = None) -> None:
         """Wait for a change. A commit only wakes the task if `on_commit` returns False or is None."""
         task = trio.lowlevel.current_task()
-        self._waiting[task] = on_commit
+        self.waiting[task] = on_commit
 
         def abort(_: Any) -> trio.lowlevel.Abort:
-            del self._waiting[task]
+            del self.waiting[task]
             return trio.lowlevel.Abort.SUCCEEDED
 
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def committed(self) -> None:
         """Notify the waiting tasks that the high watermark has moved."""
-        if not self._waiting:
-            return
-        for number, (task, on_commit) in enumerate(list(self._waiting.items())):
+        for number, (task, on_commit) in enumerate(list(self.waiting.items())):
             if number >= SUBSCRIBERS_AT_ONCE or on_commit is None or not on_commit():
-                del self._waiting[task]
+                del self.waiting[task]
                 trio.lowlevel.reschedule(task)
 
     def wake(self) -> None:
         """Wake all waiting tasks, because something else has changed."""
-        waiting, self._waiting = self._waiting, {}
-        for task in waiting:
+        for task in self.waiting:
             trio.lowlevel.reschedule(task)
+        self.waiting.clear()

@@ -15,8 +15,9 @@ from collections.abc import Awaitable
 
 import trio
 
+from liftbridge._wire import Histogram
 from liftbridge.broker.partition_health import Cause, Problem
-from liftbridge.broker.partitions.ack_latency import AckLatency
+from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.nats.connection import MAX_PENDING, NatsConnection
 
 # A read with at least this many messages is part of a flood.
@@ -40,7 +41,7 @@ class Ingest:
         self._paused_by: set[object] = set()
         self._released = trio.Event()
         self.acks_awaited = False
-        self.ack_latency = AckLatency()
+        self.ack_latency = Histogram(LATENCY_BOUNDS)
         self._messages = 0
         self._down: Problem | None = None  # created on demand
 
@@ -65,8 +66,8 @@ class Ingest:
 
     def resume_reads(self, partition: object) -> None:
         """End the pause that a partition has requested, if any."""
-        self._paused_by.discard(partition)
-        if not self._paused_by:
+        if partition in self._paused_by:
+            self._paused_by.remove(partition)
             self._released.set()
 
     def _pace(self) -> Awaitable[None] | None:

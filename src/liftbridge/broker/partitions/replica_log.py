@@ -1,8 +1,8 @@
 """The log of a replica: its offsets, its high watermark, and its syncs.
 
-`Partition` (`partition.py`) opens and closes the log. Its role (`role.py`) says who appends: the leader
-messages of NATS, a follower the batches of the leader. The flusher and the replicator call this object back,
-which passes the calls on to the role.
+The task of the replica (`lifecycle.py`) opens and closes the log. Its role (`role.py`) says who appends: the
+leader messages of NATS, a follower the batches of the leader. The flusher and the replicator call this object
+back, which passes the calls on to the role.
 
 Invariant: `high_watermark` < `log.next_offset`. Under the sync policy `always`, also `high_watermark` <
 `log.synced_offset`.
@@ -16,14 +16,13 @@ import json
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
-from liftbridge._wire import AckRouter, Counts, PartitionSink, copy_mark
+from liftbridge._wire import AckRouter, Counts, PartitionSink, ReplicaProgress, copy_mark
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Cause, Problem, log_problem
@@ -35,8 +34,6 @@ from liftbridge.broker.partitions.plain_subjects import plain_route, private_pre
 from liftbridge.broker.partitions.problems import Problems
 from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.partitions.role import Role
-from liftbridge.broker.partitions.timeline import Timeline
-from liftbridge.broker.partitions.traffic import Meter
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.held_messages import HeldMessages
 from liftbridge.broker.replication.repairer import Repairer
@@ -46,19 +43,6 @@ from liftbridge.metadata.comparison import Position
 from liftbridge.metadata.model import Partition as PartitionModel
 from liftbridge.metadata.model import Stream
 from liftbridge.nats.connection import NatsConnection
-
-
-@dataclass
-class EventTimes:
-    """The first and the latest time of an event since the start of the server, in ns. 0 means never."""
-
-    first: int = 0
-    latest: int = 0
-
-    def note(self, now: int) -> None:
-        """Record an event at `now`."""
-        self.first = self.first or now
-        self.latest = now
 
 
 class Services(NamedTuple):
@@ -89,8 +73,8 @@ class Services(NamedTuple):
     clock: Callable[[], int] = time.time_ns
 
 
-class ReplicaLog:
-    """The log of one replica.
+class ReplicaLog(ReplicaProgress):
+    """The log of one replica. What each batch updates is in the base class (`native/wire_progress.pxi`).
 
     Arguments:
         take_offline: is called when the log is unusable.
@@ -118,30 +102,24 @@ class ReplicaLog:
     __slots__ = (
         "_last_bounds",
         "_log",
-        "active_at",
-        "commit_times",
         "counts",
         "directory",
         "erasures_before",
-        "high_watermark",
         "log_version",
-        "model",
         "on_segment_full",
         "outdated",
         "problems",
-        "received",
         "repaired",
-        "role",
-        "sent",
         "services",
-        "settings",
         "space",
-        "stored",
-        "stream",
-        "sync_times",
         "take_offline",
-        "waiters",
     )
+
+    stream: Stream
+    model: PartitionModel
+    settings: PartitionSettings
+    role: Role
+    waiters: CommitWaiters
 
     def __init__(
         self,
@@ -158,6 +136,7 @@ class ReplicaLog:
         waiters: CommitWaiters,
         repaired: Callable[[int, str], Awaitable[bool]],
     ) -> None:
+        super().__init__(services.flusher, waiters)
         self.take_offline = take_offline
         self.problems = problems
         self.stream = stream
@@ -169,16 +148,10 @@ class ReplicaLog:
         self.counts = counts
         self.repaired = repaired
         self.role = Role()
-        self.high_watermark = -1
-        self.active_at = 0.0
-        self.received = EventTimes()
-        self.stored, self.sent = Meter(), Meter()
         self.log_version = object()
-        self.sync_times, self.commit_times = Timeline(), Timeline()
         self.erasures_before = 0
         self.outdated = False
         self.on_segment_full: Callable[[], None] | None = None
-        self.waiters = waiters
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
 
@@ -416,20 +389,7 @@ class ReplicaLog:
         """Free buffers if no message has arrived since the last call. The cleaner calls this regularly."""
         self.role.shrink_buffers()
 
-    # -- syncing and committing --------------------------------------------------------------------------
-
-    def request_sync(self, log: Log) -> None:
-        """Request a sync according to the policy. Even under `never`, some changes need one."""
-        settings, flusher, writer = self.settings, self.services.flusher, log.writer
-        if settings.sync_policy == "interval" and writer.unsynced_bytes < settings.sync_bytes:
-            flusher.request(writer, self._on_synced, self._on_sync_failed, delay=settings.sync_interval / 1e9)
-        elif settings.sync_policy != "never" or writer.unsynced:
-            flusher.request(writer, self._on_synced, self._on_sync_failed)
-
-    def _on_synced(self, synced_offset: int) -> None:
-        """Handle the end of a sync. Everything below `synced_offset` is on disk."""
-        self.sync_times.note(synced_offset)
-        self.role.synced(synced_offset)
+    # -- syncing -----------------------------------------------------------------------------------------
 
     def _on_sync_failed(self, error: Exception) -> None:
         """Handle a failed sync. It is final for this open log."""
@@ -445,9 +405,3 @@ class ReplicaLog:
 
         self.services.flusher.request(log.writer, serve, serve)
         await served.wait()
-
-    def advance(self, high_watermark: int) -> None:
-        """Move the high watermark, unless it is there already, and serve subscribers."""
-        if high_watermark > self.high_watermark:
-            self.high_watermark = high_watermark
-            self.waiters.committed()

@@ -23,8 +23,8 @@ from collections.abc import Callable
 import trio
 
 from liftbridge._log import RecordFilter
+from liftbridge._wire import TrafficMeter
 from liftbridge.broker.partitions.frame_cache import Read
-from liftbridge.broker.partitions.traffic import Meter
 from liftbridge.client.filters import CONFIRMED, Filter
 from liftbridge.grpc_messages import EMPTY_MESSAGE, message_frame
 from liftbridge.log import LogOptions
@@ -112,7 +112,7 @@ class Scan:
         except BlockingIOError:
             return await trio.to_thread.run_sync(read, limiter=disk)
 
-    def note(self, offset: int, following: int, size: int, sent: Meter) -> None:
+    def note(self, offset: int, following: int, size: int, sent: TrafficMeter) -> None:
         """Count the last read. It began at `offset`, continues at `following`, and has `size` bytes."""
         if size:
             sent.add(self.only.passed, size, time.monotonic())

@@ -3,7 +3,7 @@
 Invariants:
 - The protocol core decides before the log changes (`replication/follower.py`), and is informed afterwards.
 - During a truncation, which runs in a thread, there is no session, so nothing is appended.
-- A fetcher that has ended does not use the log. The next role waits for `idle`.
+- A fetcher that has ended does not use the log. The next fetcher waits for `idle`.
 
 Tests: tests/broker/replication/test_replicator.py.
 """
@@ -175,7 +175,7 @@ class Fetcher:
             with isolated(self.partition):
                 await task()
 
-        self._server.spawn(run)
+        self.partition.role.spawn(run)
 
     async def _begin_later(self) -> None:
         await trio.sleep(AGAIN_SECONDS)

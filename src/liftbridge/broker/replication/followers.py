@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
@@ -108,7 +108,6 @@ class LedPartitions:
         lease: allows this broker to send acks on its own.
         max_lag: for how long an in-sync replica may lag, in seconds.
         turn: gathers what is sent to the followers.
-        spawn: runs a task for a partition.
 
     Attributes:
         links: to the brokers that follow.
@@ -120,10 +119,8 @@ class LedPartitions:
         lease: Lease,
         max_lag: float,
         turn: Turn,
-        spawn: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         self.lease = lease
-        self.spawn = spawn
         self.partitions: dict[PartitionKey, Followers] = {}
         self.links: dict[LeadLink, FollowerLink] = {}
         self._controller = controller
@@ -495,7 +492,7 @@ class Followers:
         if isinstance(error, CorruptBatchError) and offset <= self.partition.high_watermark:
             if not self._repairing:
                 self._repairing = True
-                self._led.spawn(partial(self._send_when_repaired, offset))
+                self.partition.role.spawn(partial(self._send_when_repaired, offset))
         elif not isinstance(error, LogClosedError):  # then another role is about to begin
             # No other replica can be asked for messages that are not committed. One that has them can lead.
             self.partition.fail(f"the data for its followers cannot be read: {error}")

@@ -38,6 +38,9 @@ class Role(Protocol):
     def written(self) -> None:
         """Batches of the leader were appended."""
 
+    def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Start a task that is cancelled with the role."""
+
 
 class ReplicaLog(Protocol):
     """The log of a replica, as replication uses it (`broker/partitions/replica_log.py`)."""

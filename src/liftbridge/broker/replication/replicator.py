@@ -105,7 +105,7 @@ class Replicator:
         self._fill_rate = FillRate(fill_rate)
         self._silence = min(max_lag * STATED_SHARE, max(max_idle, LEAST_SILENCE_SECONDS))
         self.lease = lease
-        self._led = LedPartitions(controller, lease, max_lag, peers.turn, self.spawn)
+        self._led = LedPartitions(controller, lease, max_lag, peers.turn)
         self._upstreams: dict[str, _Upstream] = {}
         self._sessions_epoch = 0
         self._sessions: Iterator[int] = iter(())

@@ -1,0 +1,150 @@
+# The parts of a log that each batch passes. Part of `_log.pyx`.
+#
+# With many partitions, nearly every message is a batch of its own. So the append, and the begin and end of a plain
+# sync, run no bytecode. `LogState` (log/state.py) and `LogWriter` (log/writer.py) derive from the classes here,
+# document their attributes, and have everything that is rare: new segments, closed files and errors.
+
+
+cdef class LogTail:
+    """What an append has to know about its log."""
+
+    cdef readonly object lock
+    cdef public object failed
+    cdef public object read_only
+    cdef public bint closed
+    cdef object _segments
+    cdef Segment active           # of `segments`
+    cdef object _options
+    cdef uint64_t segment_bytes   # these four follow from `options`
+    cdef uint64_t limited_bytes
+    cdef double segment_messages
+    cdef int64_t segment_max_age
+
+    def __cinit__(self):
+        self.lock = threading.Lock()
+
+    @property
+    def segments(self):
+        return self._segments
+
+    @segments.setter
+    def segments(self, segments):
+        # Releasing the old segments may run code, and so another thread, which must find both fields changed.
+        before = self._segments
+        self.active = segments.active
+        self._segments = segments
+        del before
+
+    @property
+    def options(self):
+        return self._options
+
+    @options.setter
+    def options(self, options):
+        self._options = options
+        self.segment_bytes = options.segment_bytes
+        self.limited_bytes = options.limited_segment_bytes
+        self.segment_messages = options.segment_messages
+        self.segment_max_age = options.segment_max_age_ns
+
+    cdef inline bint is_usable(self) noexcept:
+        """Return whether the log accepts changes, and has its file open."""
+        return self.failed is None and not self.closed and self.active.fd >= 0
+
+    cpdef bint is_full(self, size_t size, int64_t timestamp) noexcept:
+        """Return whether a new segment has to begin for `size` more bytes with records from `timestamp` on."""
+        cdef Segment active = self.active
+        cdef uint64_t max_bytes = self.limited_bytes if active.count >= self.segment_messages else self.segment_bytes
+        return (
+            active.next_offset - active.base_offset > INT32_MAX  # the index has 32 bits for offsets; gaps may use many
+            or active.end - FIRST_POSITION + size > max_bytes
+            or active.is_old(timestamp, self.segment_max_age)
+        )
+
+
+cdef class Appender:
+    """Appends batches to a log. The subclass has the methods `_make_room`, `_appendable`, `_roll_full`,
+    `_note_failed_write` and `_fail`."""
+
+    def __init__(self, LogTail state not None):
+        self._state = state
+        self.sync_lock = threading.Lock()
+        self.unsynced = []
+
+    cdef int64_t next_offset(self) noexcept:
+        return (<LogTail> self._state).active.next_offset
+
+    @property
+    def unsynced_bytes(self):
+        """The number of bytes appended since the last sync began."""
+        return self._written_bytes - self._synced_bytes
+
+    cpdef int64_t append(self, BatchBuilder builder, uint64_t epoch=0) except -1:
+        """Append the records of a builder as one batch of a leader epoch. Returns the offset of the first.
+
+        Raises OSError if the file system refuses the write. Nothing was appended then, and the log is usable. Raises
+        LogFailedError if it is not; ValueError if the batch is empty, or if the epoch is older than the last one.
+        """
+        cdef LogTail state = <LogTail> self._state
+        cdef Segment active
+        cdef int64_t offset
+        if builder is None:
+            raise TypeError("the builder is None")
+        if state.active.fd < 0:
+            self._make_room()
+        state.lock.acquire()
+        try:
+            active = state.active if state.is_usable() and state.read_only is None else self._appendable()
+            self.used = True
+            if active.count and state.is_full(builder.length, builder.base_timestamp):
+                active = self._roll_full(builder.base_timestamp)
+            offset = active.next_offset
+            try:
+                active._append(builder, offset, epoch)
+            except OSError as error:
+                self._note_failed_write(active, error)
+                raise
+            self._written_bytes += builder.length
+            return offset
+        finally:
+            state.lock.release()
+
+    def begin_sync(self):
+        """Begin a sync that needs one fdatasync only, of the active segment. Does not block.
+
+        Returns the descriptor, which stays open until the caller has synced it and called `end_sync`. Returns None if
+        more has to be done, or if another sync is in progress. Then `sync` is necessary.
+        """
+        cdef LogTail state = <LogTail> self._state
+        if not self.sync_lock.acquire(False):
+            return None
+        with state.lock:
+            if (
+                state.is_usable() and not self.unsynced and state.active.end < self._next_checkpoint
+                and self._written_bytes != self._synced_bytes
+            ):
+                self.syncing = state.active
+                self.syncing_offset = state.active.next_offset
+                self.syncing_bytes = self._written_bytes
+                return state.active.fd
+        self.sync_lock.release()
+        return None
+
+    def end_sync(self, int error):
+        """End a sync with the errno of the fdatasync, or 0. Returns and raises the same as `sync`."""
+        cdef LogTail state = <LogTail> self._state
+        assert self.syncing is not None, "a sync has ended that has not begun"
+        self.syncing = None
+        try:
+            if error:
+                self._fail(OSError(error, os.strerror(error)))
+            with state.lock:
+                self._note_synced(self.syncing_offset, self.syncing_bytes)
+            return self.synced_offset
+        finally:
+            self.sync_lock.release()
+
+    cpdef int _note_synced(self, int64_t offset, uint64_t written_bytes) except -1:
+        self.synced_offset = (<LogTail> self._state).active.synced_offset = offset
+        self._synced_bytes = written_bytes
+        return 0

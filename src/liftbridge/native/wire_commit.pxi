@@ -1,0 +1,188 @@
+# Appends the batches of a leader, commits them, and sends their acks. Included by _wire.pyx.
+#
+# With many partitions, nearly every message is a batch of its own, so this is in C. Everything that is rare, such as
+# errors and changes of the leadership, is in `LeaderRole` (broker/partitions/leading.py).
+#
+# Invariants:
+# - After `ended` is set, nothing is appended.
+# - Only `commit` sends positive acks and moves the high watermark of a leader. It sends an ack only when its ack policy
+#   and the sync policy are satisfied.
+# - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before the acks leave.
+
+cdef enum:
+    # The maximum size of the acks of one partition that wait. Beyond it, the role pauses reads or refuses them.
+    MOST_WAITING_ACKS = 33554432
+
+
+@cython.final
+cdef class Committer:
+    """The owner of the sink of one leadership.
+
+    Arguments:
+        role: the `LeaderRole`.
+        replica: its `ReplicaLog`, with an open log.
+
+    Attributes:
+        sink: the source of batches.
+        followers: the other replicas. None without any.
+        ended: whether messages are stored no more.
+        refused_batches: how many batches in a row could not be written.
+    """
+
+    cdef object role
+    cdef ReplicaProgress replica
+    cdef Appender log
+    cdef readonly PartitionSink sink
+    cdef public object followers
+    cdef public bint ended
+    cdef public uint64_t refused_batches
+    cdef bint batch_waits
+    cdef object space, ingest, acks, clock
+    # What follows from the metadata, and the objects from which it was read:
+    cdef object model, stream
+    cdef uint64_t epoch
+    cdef bint enough_in_sync
+    # One batch at a time is timed, from the read that brought it until its last ack is released.
+    cdef Histogram ack_latency
+    cdef int64_t timed_end  # the offset after it, or 0 without one
+    cdef double timed_since
+    cdef bint timed_commit  # whether some of its acks wait for the commit
+
+    def __init__(self, role, ReplicaProgress replica not None):
+        data = <object> replica
+        services = data.services
+        self.role = role
+        self.replica = replica
+        self.log = data.log.writer
+        self.space, self.ingest, self.acks, self.clock = data.space, services.ingest, services.acks, services.clock
+        self.ack_latency = services.ingest.ack_latency
+
+    def open_sink(self) -> PartitionSink:
+        """Create the sink, which continues at the end of the log. Call this before any other method."""
+        self.sink = (<object> self.replica).make_sink(self)
+        return self.sink
+
+    cdef inline int read_metadata(self) except -1:
+        """Metadata is immutable, so it has changed only if the replica has other objects."""
+        cdef ReplicaProgress replica = self.replica
+        if replica.model is not self.model or replica.stream is not self.stream:
+            self.epoch = replica.model.leader_epoch
+            self.enough_in_sync = len(replica.model.isr) >= replica.model.required_isr(replica.stream.guarantees)
+            self.model, self.stream = replica.model, replica.stream
+        return 0
+
+    def admits(self) -> bool:
+        """Return whether publish calls may add messages to the sink directly."""
+        return not self.sink.keeping and self.role.admits()
+
+    def on_messages(self) -> None:
+        """Append the messages in the sink, now or after `batch.max.time`. This is called after each read."""
+        cdef PartitionSink sink = self.sink
+        self.replica.active_at = time.monotonic()
+        if not self.replica.delays_batches or sink.is_full():
+            self.append()
+        elif not self.batch_waits:
+            self.batch_waits = True
+            self.role.delay_batch()
+        self.send_refusals()
+
+    def complete_batch(self) -> None:
+        """Append the batch that has waited for `batch.max.time`."""
+        self.batch_waits = False
+        self.append()
+        self.send_refusals()
+
+    cdef inline int send_refusals(self) except -1:
+        if self.sink.refused.length:
+            (<object> self.replica).send_refusals(self.sink)
+        return 0
+
+    cpdef int append(self) except -1:
+        """Append the batch in the sink. It is committed according to the sync policy."""
+        cdef ReplicaProgress replica = self.replica
+        cdef PartitionSink sink = self.sink
+        cdef int64_t count = sink.builder.count, size = sink.builder.length, end
+        if self.ended:
+            return 0
+        if not count:
+            if sink.has_acks():  # perhaps for messages that are stored already
+                self.commit_stored()
+            return 0
+        if self.space is not None and self.space.problem is not None:
+            self.role.refuse_batch(self.space.problem)
+            return 0
+        self.read_metadata()
+        replica._received.note(sink.builder.max_timestamp)
+        try:
+            end = self.log.append(sink.builder, self.epoch) + count
+        except Exception as error:
+            self.role.note_failed_append(error)
+            return 0
+        if self.refused_batches:
+            self.role.note_stored_again()
+        sink.appended(end)
+        self.note_appended(count, size)
+        if sink.has_acks():
+            self.ingest.acks_awaited = True
+            if not self.timed_end:
+                self.timed_end, self.timed_since = end, replica.active_at
+                self.timed_commit = sink.commit_acks.data.length > 0
+        if not replica.acks_need_sync:
+            self.commit(end)
+        replica.request_sync_of(self.log)
+        if sink.leader_acks.data.length + sink.commit_acks.data.length > MOST_WAITING_ACKS:
+            self.role.bound_waiting_acks(self.enough_in_sync)
+        return 0
+
+    cpdef int note_appended(self, int64_t count, size) except -1:
+        """Count so many messages and bytes that were appended at `active_at`, and offer them to the followers."""
+        if count:
+            self.replica.stored.add(count, size, self.replica.active_at)
+        if self.followers is not None:
+            self.followers.appended(size)
+        if self.space is not None:
+            self.space.stored(size)
+        return 0
+
+    cpdef int commit_stored(self) except -1:
+        """Commit what this replica has stored according to the sync policy, and have the rest synced."""
+        self.commit(self.log.synced_offset if self.replica.acks_need_sync else self.log.next_offset())
+        if self.log.synced_offset < self.log.next_offset():
+            self.replica.request_sync_of(self.log)
+        return 0
+
+    def synced(self, int64_t offset) -> None:
+        """Commit what is on disk, if the sync policy demands that."""
+        if self.replica.acks_need_sync:
+            self.commit(offset)
+
+    cpdef int commit(self, int64_t offset) except -1:
+        """Commit what the replicas allow, after this replica has stored everything below `offset` as durably as the
+        sync policy demands."""
+        cdef int64_t high_watermark = self.replica.high_watermark
+        if self.followers is not None:
+            limits = self.followers.commit()
+            return self.release(limits.leader + 1, limits.all + 1, self.followers.machine.high_watermark)
+        self.read_metadata()
+        if self.enough_in_sync:
+            high_watermark = offset - 1
+        return self.release(offset, high_watermark + 1, high_watermark)
+
+    cdef int release(self, int64_t leader, int64_t committed, int64_t high_watermark) except -1:
+        """Move the high watermark, and send the acks below these offsets, according to their ack policies."""
+        cdef bytes released
+        self.replica.commit_times.note(high_watermark + 1, wall_clock())
+        self.replica.advance(high_watermark)
+        if self.sink.has_acks():
+            released = self.sink.release(leader, committed, self.clock())
+            if released:
+                self.acks.enqueue(released)
+        if 0 < self.timed_end <= (committed if self.timed_commit else leader):
+            self.timed_end = 0
+            self.ack_latency.note(<double> time.monotonic() - self.timed_since)
+        return 0
+
+    def refuse_waiting(self) -> None:
+        """Turn all acks that wait into negative ones, with the reason of the sink."""
+        self.timed_end = 0
+        self.sink.refuse_waiting(self.clock())

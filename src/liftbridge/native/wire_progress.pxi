@@ -1,0 +1,243 @@
+# The offsets, times and rates of a replica, which each batch updates. Included by _wire.pyx.
+
+cdef enum:
+    FIRST_ENTRIES = 16  # of a timeline
+    MOST_ENTRIES = 65536
+    SHARED_ENTRIES = 1048576
+    METER_SECONDS = 30
+
+cdef size_t shared_entries_left = SHARED_ENTRIES
+
+cdef struct Move:
+    int64_t end   # the offsets from the end of the move before up to this one
+    int64_t time  # when they were passed, or 0 if that is unknown
+
+
+cdef inline int64_t wall_clock() noexcept nogil:
+    cdef timespec now
+    clock_gettime(CLOCK_REALTIME, &now)
+    return <int64_t> now.tv_sec * 1000000000 + now.tv_nsec
+
+
+@cython.final
+cdef class Timeline:
+    """Remembers when an offset of a replica has moved, such as the synced one. `liftbridge explain` shows that.
+
+    No file has these times. A timeline has one entry for each move, however many messages it covers, and never a time
+    for an offset that it has not seen pass. It has at most MOST_ENTRIES, and beyond FIRST_ENTRIES each, all timelines
+    share SHARED_ENTRIES. One that cannot grow forgets its older half.
+    """
+
+    cdef Move* moves
+    cdef size_t count
+    cdef size_t capacity
+    cdef int64_t end  # of the last move
+
+    def __dealloc__(self):
+        global shared_entries_left
+        if self.capacity > FIRST_ENTRIES:
+            shared_entries_left += self.capacity - FIRST_ENTRIES
+        free(self.moves)
+
+    cpdef int note(self, int64_t end, int64_t now) except -1:
+        """All offsets below `end` are passed at `now`, in ns since the epoch."""
+        if end > self.end:
+            if self.count == self.capacity:
+                self.make_room()
+            self.moves[self.count].end = self.end = end
+            self.moves[self.count].time = now
+            self.count += 1
+        return 0
+
+    def continue_at(self, int64_t end) -> None:
+        """Offsets from `end` on are new. Those below it keep their times, or never get one."""
+        while self.count and self.moves[self.count - 1].end > end:
+            self.count -= 1
+        self.end = self.moves[self.count - 1].end if self.count else 0
+        self.note(end, 0)
+
+    def time_of(self, int64_t offset) -> int:
+        """Return when an offset was passed, in ns since the epoch, or 0 if that is unknown."""
+        cdef size_t low = 0, high = self.count, middle
+        while low < high:
+            middle = (low + high) // 2
+            if self.moves[middle].end <= offset:
+                low = middle + 1
+            else:
+                high = middle
+        return self.moves[low].time if low < self.count else 0
+
+    cdef int make_room(self) except -1:
+        global shared_entries_left
+        cdef size_t capacity = 2 * self.capacity if self.capacity else FIRST_ENTRIES
+        cdef Move* grown
+        if capacity > MOST_ENTRIES or self.capacity > shared_entries_left:
+            self.count //= 2
+            memcpy(self.moves, self.moves + self.count, self.count * sizeof(Move))
+            self.moves[0].time = 0  # it covers the forgotten offsets now
+            return 0
+        grown = <Move*> realloc(self.moves, capacity * sizeof(Move))
+        if grown == NULL:
+            raise MemoryError
+        shared_entries_left -= self.capacity
+        self.moves = grown
+        self.capacity = capacity
+        return 0
+
+
+cdef struct Reading:
+    double time
+    int64_t messages  # that had passed by then
+    int64_t size
+
+
+@cython.final
+cdef class TrafficMeter:
+    """The messages and bytes per second that pass a partition in one direction. `now` is of the monotonic clock.
+
+    A meter keeps two readings, at least METER_SECONDS apart. So it needs no task, and an idle partition costs nothing.
+    """
+
+    cdef Reading before, latest, total
+
+    def __init__(self, now=None):
+        self.before.time = self.latest.time = time.monotonic() if now is None else now
+
+    cpdef void add(self, int64_t messages, int64_t size, double now) noexcept:
+        """Count what passes now."""
+        if now - self.latest.time >= 2 * METER_SECONDS:  # nothing has passed in the last period
+            self.latest = self.total
+            self.latest.time = now - METER_SECONDS
+            self.rotate(now)
+        elif now - self.latest.time >= METER_SECONDS:
+            self.rotate(now)
+        self.total.messages += messages
+        self.total.size += size
+
+    cdef void rotate(self, double now) noexcept:
+        self.before = self.latest
+        self.latest = self.total
+        self.latest.time = now
+
+    def rates(self, double now) -> tuple[float, float]:
+        """Return the messages and bytes per second, over half a minute to one and a half."""
+        cdef double seconds
+        self.add(0, 0, now)
+        seconds = max(now - self.before.time, 1.0)  # one message in the first moments is no high rate
+        return (self.total.messages - self.before.messages) / seconds, (self.total.size - self.before.size) / seconds
+
+
+@cython.final
+cdef class EventTimes:
+    """The first and the latest time of an event since the start of the server, in ns. 0 means never."""
+
+    cdef public int64_t first
+    cdef public int64_t latest
+
+    cpdef void note(self, int64_t now) noexcept:
+        """Record an event at `now`."""
+        self.first = self.first or now
+        self.latest = now
+
+
+@cython.final
+cdef class Histogram:
+    """Counts durations in buckets with these upper bounds, in seconds, and in one beyond them. `seconds` is their
+    sum."""
+
+    cdef tuple bounds
+    cdef readonly list counts
+    cdef readonly double seconds
+
+    def __init__(self, tuple bounds not None):
+        self.bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
+
+    cpdef int note(self, double seconds) except -1:
+        """Count a duration."""
+        cdef Py_ssize_t bucket = 0
+        while bucket < len(self.bounds) and <double> self.bounds[bucket] < seconds:
+            bucket += 1
+        self.counts[bucket] += 1
+        self.seconds += seconds
+        return 0
+
+
+cdef class ReplicaProgress:
+    """How far a replica is, and when its log is synced.
+
+    This is the base of `ReplicaLog` (broker/partitions/replica_log.py), which documents the attributes and has the
+    method `_on_sync_failed`.
+    """
+
+    cdef public object stream
+    cdef public object model
+    cdef public object role
+    cdef public int64_t high_watermark
+    cdef public double active_at
+    cdef EventTimes _received
+    cdef readonly TrafficMeter stored, sent
+    cdef readonly Timeline sync_times, commit_times
+    cdef readonly object waiters
+    cdef dict waiting       # of `waiters`
+    cdef object flusher
+    cdef object _settings
+    cdef bint acks_need_sync  # these four follow from `settings`
+    cdef bint delays_syncs
+    cdef bint delays_batches
+    cdef uint64_t sync_bytes
+
+    def __cinit__(self):
+        self.high_watermark = -1
+        self._received = EventTimes()
+        self.stored, self.sent = TrafficMeter(), TrafficMeter()
+        self.sync_times, self.commit_times = Timeline(), Timeline()
+
+    def __init__(self, flusher, waiters):
+        self.flusher = flusher
+        self.waiters = waiters
+        self.waiting = waiters.waiting
+
+    @property
+    def received(self):
+        return self._received
+
+    @received.setter
+    def received(self, EventTimes received not None):
+        self._received = received
+
+    @property
+    def settings(self):
+        return self._settings
+
+    @settings.setter
+    def settings(self, settings):
+        self._settings = settings
+        self.acks_need_sync = settings.sync_policy == "always"
+        self.delays_syncs = settings.sync_policy == "interval"
+        self.delays_batches = settings.batch_max_time > 0
+        self.sync_bytes = settings.sync_bytes
+
+    cpdef int advance(self, int64_t high_watermark) except -1:
+        """Move the high watermark, unless it is there already, and serve subscribers."""
+        if high_watermark > self.high_watermark:
+            self.high_watermark = high_watermark
+            if self.waiting:
+                self.waiters.committed()
+        return 0
+
+    def request_sync(self, log) -> None:
+        """Request a sync according to the policy. Even under `never`, some changes need one."""
+        self.request_sync_of(<Appender?> log.writer)
+
+    cdef int request_sync_of(self, Appender log) except -1:
+        if self.delays_syncs and log._written_bytes - log._synced_bytes < self.sync_bytes:
+            self.flusher.request(log, self._on_synced, self._on_sync_failed, delay=self._settings.sync_interval / 1e9)
+        elif self.acks_need_sync or self.delays_syncs or log.unsynced:
+            self.flusher.request(log, self._on_synced, self._on_sync_failed)
+        return 0
+
+    def _on_synced(self, synced_offset) -> None:
+        """Handle the end of a sync. Everything below `synced_offset` is on disk."""
+        self.sync_times.note(synced_offset, wall_clock())
+        self.role.synced(synced_offset)
