@@ -20,9 +20,9 @@ if os.environ.get("LIFTBRIDGE_SANITIZE"):
     FLAGS = ["-O1", "-g", "-UNDEBUG", f"-fsanitize={os.environ['LIFTBRIDGE_SANITIZE']}"]
 
 NAMES = ["_log", "_wire", "_table", "bench._load"]
-# For `make test-the-tests`, which builds again and again: "all" or one extension, soon rather than fast.
+# For tests that need a build of their own: "all" or one extension, without optimization.
 if only := os.environ.get("LIFTBRIDGE_QUICK_BUILD"):
-    FLAGS[0] = "-O1"
+    FLAGS[0] = "-O0"
     NAMES = NAMES if only == "all" else [only]
 
 SHARED = sorted(path for kind in ("*.pxd", "*.pxi", "*.h") for path in Path("src/liftbridge").rglob(kind))
