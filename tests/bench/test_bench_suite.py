@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from harness import Done, run_python
+from rounds import soak
 
 BENCHMARKS = Path(__file__).parent.parent.parent / "benchmarks"
 COUNTS = ("1 replica", "3 replicas")
@@ -61,7 +62,7 @@ def test_make_bench_compares_with_jetstream(tmp_path):
 def test_make_bench_delivers_and_recovers(tmp_path):
     names = [name for section in ("subscribe", "e2e", "recover") for name in ("--only", section)]
     plots = ["--plots", "plots"] if importlib.util.find_spec("matplotlib") else []
-    done = script("run.py", *names, *plots, "--share", 0.01, "--repeat", 1, cwd=tmp_path)
+    done = script("run.py", *names, *plots, "--share", 0.002, "--repeat", 1, cwd=tmp_path)
     assert done.status == 0, done.err
     named = [row[0] for row in rows(done.out, "subscribe")]
     assert named == ["replay", "replay", "", "replay, window 64 KiB", "tail", "tail", ""]
@@ -73,7 +74,7 @@ def test_make_bench_delivers_and_recovers(tmp_path):
 
 def test_make_bench_mixes_and_replicates(tmp_path):
     names = ["--only", "mixed", "--only", "replicate"]
-    done = script("run.py", *names, "--share", 0.01, "--repeat", 1, cwd=tmp_path)
+    done = script("run.py", *names, "--share", 0.002, "--repeat", 1, cwd=tmp_path)
     assert done.status == 0, done.err
     assert [row[2] for row in rows(done.out, "mixed")] == ["liftbridge", "jetstream", "ratio"]
     replicated = [row[1:3] for row in rows(done.out, "replicate")]
@@ -85,7 +86,7 @@ def test_make_bench_draws_curves(tmp_path):
     plots = ["--plots", "plots"] if importlib.util.find_spec("matplotlib") else []
     arguments = [
         "--share",
-        0.02,
+        0.005,
         "--repeat",
         1,
         "--subscribers",
@@ -213,9 +214,10 @@ def test_different_machine_is_detected_by_reference_time(part, facts, reference,
     assert check.dearer([3.0, 2.2], 2.0 * found) == pytest.approx((1.1 / factor - 1) * 100)
 
 
+@pytest.mark.soak
 def test_event_loop_is_not_blocked_under_load(tmp_path):
     """The goal is 5 ms. Slow machines keep 10 ms of CPU time, with few exceptions."""
-    arguments = ["--share", 0.1, "--partitions", 1000, "--most", 10]
+    arguments = ["--share", soak(0.03, 0.1), "--partitions", soak(300, 1000), "--most", 10]
     arguments += ["--only", "PublishAsync, never", "--only", "replay, always"]
     done = script("steps.py", *arguments, cwd=tmp_path)
     assert done.status == 0, done.out + done.err

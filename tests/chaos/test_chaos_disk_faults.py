@@ -5,14 +5,16 @@ from __future__ import annotations
 import random
 
 import pytest
+from rounds import soak
 
 from chaos.damaged_liftbridge import Liftbridge
 from chaos.disk_faults import DiskFaults
 from chaos.file_damage import KINDS, damage
 
-FAULTS = 24
+FAULTS = soak(12, 24)
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_damage_on_a_minority_of_servers_loses_nothing(tmp_path):
     with Liftbridge(tmp_path, seed=1, pause=0.02) as system:
