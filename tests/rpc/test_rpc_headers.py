@@ -34,6 +34,14 @@ def outcome(decode):
         return str(error)
 
 
+def test_host_stands_in_for_a_missing_authority():
+    def authority(fields):
+        return RequestDecoder(SIZE).request(Encoder().encode([*fields, ("host", "outside:443")])).authority
+
+    assert authority(PLAIN) == "localhost:9292"
+    assert authority(field for field in PLAIN if field[0] != ":authority") == "outside:443"
+
+
 @given(CALLS)
 def test_decoder_equals_hpack(calls):
     encoder, decoder, reference = Encoder(), RequestDecoder(SIZE), Decoder(max_header_list_size=4 * SIZE)

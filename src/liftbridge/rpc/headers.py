@@ -285,6 +285,8 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Reques
         message = f"the call's metadata take {size} bytes; the limit is {max_size}"
         return _refused(scheme, path, 200, StatusCode.RESOURCE_EXHAUSTED, message)
     content_type = timeout_text = None
+    # nginx sends `host` instead of `:authority`.
+    authority = pseudo.get(b":authority", b"").decode("latin-1")
     encoding = "identity"
     metadata: list[tuple[str, str | bytes]] = []
     for name, raw in regular:
@@ -293,6 +295,8 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Reques
             content_type = value
         elif name == b"grpc-timeout":
             timeout_text = value
+        elif name == b"host":
+            authority = authority or value
         elif name == b"grpc-encoding":
             encoding = value
         elif name.endswith(b"-bin"):
@@ -315,7 +319,6 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Reques
         if timeout is None:
             message = f"grpc-timeout {timeout_text!r} is not up to 8 digits and one of H, M, S, m, u, n"
             return _refused(scheme, path, 200, StatusCode.INVALID_ARGUMENT, message)
-    authority = pseudo.get(b":authority", b"").decode("latin-1")
     return RequestHead(scheme, path, timeout, tuple(metadata), None, authority)
 
 
