@@ -13,7 +13,9 @@ from deploy_tools import DEPLOY, program, run
 from kubernetes_api import kubernetes_api
 
 from liftbridge import __version__
+from liftbridge.broker.api.metadata_responses import ExternalAddresses
 from liftbridge.broker.config import load
+from liftbridge.broker.config.values import server_addresses
 from liftbridge.nats.embedded import find_nats_server
 
 CHART = DEPLOY / "helm" / "liftbridge"
@@ -50,6 +52,7 @@ VALUES = {
     "clients outside": {
         "external": {
             "addresses": ["logs.example:1", "10.0.0.2:9292", "[fd00::3]:9292"],
+            "address": "10.0.0.1:443",
             "annotations": {"a": "b"},
         }
     },
@@ -117,6 +120,26 @@ def test_objects_have_valid_names_in_each_release(release):
         assert re.fullmatch(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?", name), name
         if each["kind"] == "StatefulSet":
             assert len(name) <= 52  # pods have a label with the name and a hash
+
+
+@pytest.mark.parametrize("each", [[], ["a.example:1", "b.example:1", "c.example:1"]])
+def test_one_external_service_leads_to_all_servers(tmp_path, each):
+    objects = render(tmp_path, {"external": {"address": "logs.example:443", "addresses": each}})
+    assert sum(name.endswith("-external") for _, name in objects) == 1 + len(each)
+    spec = objects["Service", "logs-liftbridge-external"]["spec"]
+    assert (spec["type"], spec["ports"][0]["port"]) == ("LoadBalancer", 443)
+    assert spec["selector"] == objects["Service", "logs-liftbridge"]["spec"]["selector"]
+
+    (container,) = objects["StatefulSet", "logs-liftbridge"]["spec"]["template"]["spec"]["containers"]
+    (listed,) = (entry["value"] for entry in container["env"] if entry["name"].endswith("EXTERNAL_ADDRESSES"))
+    addresses = ExternalAddresses(server_addresses().parse(listed))
+
+    def told(*dialled):
+        return addresses.address("logs-liftbridge-1", addresses.place_of(dialled))
+
+    assert told("logs.example", 443) == ("logs.example", 443)
+    assert told("localhost", 19292) == ("localhost", 19293)
+    assert told("a.example", 1) == (("b.example", 1) if each else None)
 
 
 def stateful_set(**spec):
@@ -257,6 +280,7 @@ def test_settings_may_be_nested(tmp_path):
         ({"nats": {"servers": ["a:4222"]}}, "nats"),
         ({"external": {"addresses": ["a:1", "b:1"]}}, "3 servers need as many addresses, and there are 2"),
         ({"external": {"addresses": ["a", "b:1", "c:1"]}}, "external"),
+        ({"external": {"address": "logs.example"}}, "external"),
         ({"config": {"a.b": 1, "a": {"b": 2}}}, "the key a.b is given twice"),
     ],
 )

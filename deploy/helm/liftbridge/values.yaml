@@ -66,11 +66,14 @@ service:
   type: ClusterIP
   annotations: {}
 
-# For clients outside of the Kubernetes cluster: a service for each server, of the type LoadBalancer or NodePort, and the
-# address of each as these clients see it, in the order of the servers. The port is that of the service. An IP address
-# is requested from the load balancer, a name from external-dns.
+# For clients outside of the Kubernetes cluster: services of the type LoadBalancer or NodePort, with their addresses as
+# these clients see them. The port is that of the service. An IP address is requested from the load balancer, a name from
+# external-dns.
 external:
   type: LoadBalancer
+  # One service in front of all servers, such as logs.example.org:9292. This is enough for every client.
+  address: ""
+  # A service for each server, in their order. Clients that connect to leaders then avoid the hop between servers.
   addresses: []
   # - logs-0.example.org:9292
   # - logs-1.example.org:9292

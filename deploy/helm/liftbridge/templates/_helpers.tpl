@@ -132,8 +132,9 @@ only the network policy keeps other NATS servers out.
 {{- end }}
 
 {{/*
-Where clients outside reach each server: at forwarded ports of their own machine, or at `external.addresses`. The list
-has forwarded ports for more servers than there are, so that adding one does not restart the others.
+Where clients outside reach each server: at forwarded ports of their own machine, or at `external.addresses` or
+`external.address`. The list has forwarded ports for more servers than there are, so that adding one does not restart the
+others. The n-th entries of all ids belong together, so `*` needs an entry beside each of the other kinds before its own.
 */}}
 {{- define "liftbridge.externalAddresses" -}}
 {{- $name := include "liftbridge.name" . }}
@@ -146,6 +147,11 @@ has forwarded ports for more servers than there are, so that adding one does not
 {{- fail (printf "external.addresses: %d servers need as many addresses, and there are %d" (int $.Values.replicas) (len .)) }}
 {{- end }}
 {{- range $number, $address := . }}{{ $found = append $found (printf "%s-%d=%s" $name $number $address) }}{{ end }}
+{{- end }}
+{{- with (.Values.external).address }}
+{{- $found = append $found "*=localhost:19292" }}
+{{- with $.Values.external.addresses }}{{ $found = append $found (printf "*=%s" (first .)) }}{{ end }}
+{{- $found = append $found (printf "*=%s" .) }}
 {{- end }}
 {{- join "," $found }}
 {{- end }}

@@ -32,8 +32,14 @@ spec:
   ports:
     - {name: grpc, port: 9292, targetPort: grpc}
     - {name: http, port: 9300, targetPort: http}
+{{- $name := include "liftbridge.name" . }}
+{{- /* The addresses for clients outside, by the pod that each leads to. The empty name stands for any pod. */}}
+{{- $external := dict }}
+{{- with (.Values.external).address }}{{ $_ := set $external "" . }}{{ end }}
 {{- range $number, $address := (.Values.external).addresses }}
-{{- $name := include "liftbridge.name" $ }}
+{{- $_ := set $external (printf "%s-%d" $name $number) $address }}
+{{- end }}
+{{- range $pod, $address := $external }}
 {{- $host := regexReplaceAll ":[0-9]+$" $address "" | trimAll "[]" }}
 {{- $port := regexFind "[0-9]+$" $address | int }}
 {{- $isAddress := regexMatch "^[0-9.]+$|:" $host }}
@@ -42,7 +48,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}-{{ $number }}-external
+  name: {{ $pod | default $name }}-external
   labels: {{- include "liftbridge.labels" $ | nindent 4 }}
   {{- $annotations := $.Values.external.annotations }}
   {{- if and (eq $.Values.external.type "LoadBalancer") (not $isAddress) }}
@@ -60,7 +66,9 @@ spec:
   selector:
     {{- include "liftbridge.labels" $ | nindent 4 }}
     app.kubernetes.io/component: server
-    statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $number }}
+    {{- with $pod }}
+    statefulset.kubernetes.io/pod-name: {{ . }}
+    {{- end }}
   ports:
     {{- if eq $.Values.external.type "NodePort" }}
     - {name: grpc, port: 9292, targetPort: grpc, nodePort: {{ $port }}, appProtocol: grpc}
