@@ -12,6 +12,8 @@ from calls import NatsClient, create, fresh, partition_metadata, publish, read, 
 from cli_support import NOBODY, cli, line_of, on_terminal, started
 from harness import freeze
 
+from liftbridge.cli.publish_input import Defaults, spellings
+
 MANY = 100_000
 
 
@@ -344,6 +346,15 @@ def test_invalid_json_message_is_rejected(shared, stubs, line, text):
 )
 def test_invalid_command_line_exits_with_status_2(shared, arguments, text):
     assert text in cli(shared, "publish", *arguments, status=2).err
+
+
+@pytest.mark.parametrize(
+    ("separator", "line"),
+    [("\\t", b"k\tv"), ("\\x1f", b"k\x1fv"), ("\\t", b"k\\tv"), ("\\", b"k\\v"), ("\\\\", b"k\\\\v")],
+)
+def test_key_separator_has_escapes_and_keeps_its_literal_meaning(separator, line):
+    message = Defaults(separators=spellings(separator)).outgoing(line, "line 1")
+    assert (message.key, message.value) == (b"k", b"v")
 
 
 def test_line_without_key_ends_the_command(shared, stubs):

@@ -235,6 +235,22 @@ def test_window_updates_follow_receipt_and_reading(backend):
 
 
 @both_backends
+def test_smaller_header_table_is_confirmed(backend):
+    async def scenario():
+        async with connected(peer) as connection:
+            peer.send(*[http2.settings({http2.SETTINGS_HEADER_TABLE_SIZE: size}) for size in (100, 0)], PING)
+            await in_thread(peer.wait, http2.PING)
+            await connection.call("Publish")
+            block = (await in_thread(peer.wait, http2.HEADERS))[3]
+            decoder = hpack.Decoder()
+            decoder.max_allowed_table_size = 0  # it refuses a block that leaves the table larger
+            assert dict(decoder.decode(bytes(block)))[":path"] == "/proto.API/Publish"
+
+    with Peer() as peer:
+        run(backend, scenario)
+
+
+@both_backends
 @pytest.mark.parametrize(("code", "error", "ran"), [(7, lc.UnavailableError, False), (2, lc.RpcError, True)])
 def test_refused_call_has_not_run(backend, code, error, ran):
     async def scenario():

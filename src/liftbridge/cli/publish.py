@@ -27,7 +27,7 @@ from liftbridge.bench.progress import ProgressBar
 from liftbridge.cli.deferred import anyio, lc, trio
 from liftbridge.cli.exits import CommandError, Exit, ended_by, explain
 from liftbridge.cli.output import Output, as_json, note, plain
-from liftbridge.cli.publish_input import FORMS, Defaults, Numbered, Source
+from liftbridge.cli.publish_input import FORMS, Defaults, Numbered, Source, spellings
 from liftbridge.cli.session import Parser, add_connection, completes, ending, run
 from liftbridge.cli.text_input import known_encoding
 from liftbridge.cli.values import (
@@ -80,7 +80,7 @@ def parser() -> argparse.ArgumentParser:
     what.add_argument(
         "--key-separator",
         metavar="TEXT",
-        help="what comes before this in a line is the key, the rest the value",
+        help="what comes before this in a line is the key, the rest the value; \\t is a tab",
     )
     what.add_argument(
         "--header",
@@ -197,7 +197,7 @@ async def _to_stream(options: argparse.Namespace, client: lc.Client, output: Out
     partitioner: Partitioner | None = _PARTITIONERS[options.partitioner]() if options.partitioner else None
     if options.expected_offset is not None:
         async for batch in _messages(options):
-            message = batch[0].message
+            message = _placed(batch[0].message, partitioner)
             ack = await client.publish(
                 options.name,
                 message.value,
@@ -235,9 +235,18 @@ async def _in_flight(
                     if not noted and any(entry.message.partition is None for entry in batch):
                         noted = True
                         await _tell_default(client, options.name, output)
-                    futures = await publisher.send_batch([entry.message for entry in batch])
+                    futures = await publisher.send_batch(
+                        [_placed(entry.message, partitioner) for entry in batch]
+                    )
                     await sent.send((batch, futures))
+    outcome.maybe_lost = publisher.maybe_lost
     outcome.end()
+
+
+def _placed(message: lc.Outgoing, partitioner: Partitioner | None) -> lc.Outgoing:
+    """Name the default partition, so that the client does not warn in terms of its own arguments."""
+    by_default = message.key and message.partition is None and partitioner is None
+    return message._replace(partition=0) if by_default else message
 
 
 async def _tell_default(client: lc.Client, name: str, output: Output) -> None:
@@ -266,6 +275,8 @@ class Outcome:
     unknown: int = 0
     unsettled: int = 0
     """Sent with the policy NONE: nobody tells."""
+    maybe_lost: int = 0
+    """Of those: refused, or sent on a call that broke. The client has logged why."""
     first: tuple[int, lc.LiftbridgeError] | None = None
     wrong_input: CommandError | None = None
     _reading: anyio.CancelScope | None = None
@@ -344,6 +355,11 @@ class Outcome:
             raise CommandError(text, status)
         if self.wrong_input is not None:
             raise CommandError(f"{self.wrong_input} ({self._counts()})", self.wrong_input.status)
+        if self.maybe_lost:
+            raise CommandError(
+                f"up to {self.maybe_lost} of {self.unsettled} messages are lost; with --ack leader, "
+                "messages are sent again until they are stored"
+            )
         if self.repeated and not self.single:
             self.output.note(
                 f"{self.repeated} of {self.stored} messages not stored again: the stream has messages with "
@@ -451,8 +467,8 @@ async def _to_nats(options: argparse.Namespace) -> None:
 async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered], None]:
     """Batches of messages at the rate that is wanted, with a bar for a file."""
     headers: Mapping[str, bytes] = dict(options.header) | (options.delay or {})
-    separator = None if options.key_separator is None else raw_bytes(options.key_separator)
-    defaults = Defaults(raw_bytes(options.key or ""), headers, options.partition, separator)
+    separators = () if options.key_separator is None else spellings(options.key_separator)
+    defaults = Defaults(raw_bytes(options.key or ""), headers, options.partition, separators)
     if options.value is not None:
         yield [Numbered(1, defaults.outgoing(raw_bytes(options.value), "VALUE"))]
         return

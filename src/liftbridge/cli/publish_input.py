@@ -16,6 +16,7 @@ from __future__ import annotations
 import base64
 import binascii
 import os
+import re
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -24,6 +25,7 @@ from liftbridge.cli.deferred import lc, trio
 from liftbridge.cli.exits import CommandError, Exit
 from liftbridge.cli.publish_json import JsonReader
 from liftbridge.cli.text_input import Utf8, not_utf8
+from liftbridge.cli.values import raw_bytes
 
 if TYPE_CHECKING:
     from liftbridge.client import Outgoing
@@ -33,6 +35,7 @@ CHUNK = 256 * 1024
 BATCH = 1000  # messages
 # NATS takes 1 MiB unless it is told otherwise, and 64 MiB at most.
 MAX_MESSAGE = 64 << 20
+_ESCAPE = re.compile(rb"\\([trn]|x[0-9A-Fa-f]{2})")
 _FIELDS = {"value", "value_base64", "key", "key_base64", "headers", "partition"}
 # What `subscribe --json` tells about a message, and publishing gives it anew.
 _IGNORED = {"stream", "offset", "timestamp", "time", "subject", "reply"}
@@ -52,18 +55,29 @@ class Defaults:
     key: bytes = b""
     headers: Mapping[str, bytes] | None = None
     partition: int | None = None
-    separator: bytes | None = None
-    """Between the key and the value of a line."""
+    separators: tuple[bytes, ...] = ()
+    """Between the key and the value of a line. The first that the line contains counts."""
 
     def outgoing(self, value: bytes, where: str) -> Outgoing:
         """The message of a value. Raises CommandError when a line has no key."""
         key = self.key
-        if self.separator is not None:
-            key, found, value = value.partition(self.separator)
-            if not found:
-                text = f"{where}: there is no {self.separator!r} between a key and a value"
-                raise CommandError(text, Exit.USAGE)
+        if self.separators:
+            separator = next((each for each in self.separators if each in value), None)
+            if separator is None:
+                text = f"{where}: there is no {self.separators[0]!r} between a key and a value"
+                hint = "; for a tab, write --key-separator '\\t'" if b"\t" in value else ""
+                raise CommandError(text + hint, Exit.USAGE)
+            key, _, value = value.partition(separator)
         return lc.Outgoing(value, key, self.headers or {}, self.partition)
+
+
+def spellings(separator: str) -> tuple[bytes, ...]:
+    """Return a separator with the escapes of `subscribe --format` resolved, and then as it was typed.
+
+    Earlier releases knew no escapes, so scripts may rely on the second form.
+    """
+    typed = raw_bytes(separator)
+    return _ESCAPE.sub(lambda found: found[0].decode("unicode_escape").encode("latin-1"), typed), typed
 
 
 class Records:

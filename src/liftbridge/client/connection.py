@@ -38,8 +38,9 @@ from liftbridge.client.errors import (
     UnavailableError,
     from_status,
 )
-from liftbridge.client.header_blocks import BlockDecoder, is_grpc, method_headers, status_error
+from liftbridge.client.header_blocks import NO_TABLE, BlockDecoder, is_grpc, method_headers, status_error
 from liftbridge.client.options import Options
+from liftbridge.client.proxies import reset_error
 from liftbridge.client.socket_errors import ONLY_TLS, is_alert, is_tls, other_protocol, words
 from liftbridge.client.transport import SocketTransport, Transport, connect_socket
 from liftbridge.client.wakeups import Wakeup
@@ -358,6 +359,8 @@ class Connection:
         """Why the connection is over, None while it is not."""
         self.draining = False
         """It takes no new calls."""
+        self.maybe_proxied = False
+        """The peer lacks the HTTP/2 setting of our servers: it is a proxy, the original server or 0.1.0."""
         self.waiting: set[Call] = set()
         """Calls that wait for room to send."""
         self._tls_failed = False
@@ -522,6 +525,11 @@ class Connection:
                 return
 
     # Calls.
+
+    @property
+    def lasting_calls(self) -> int:
+        """The number of open calls that do not end soon."""
+        return len(self._lasting)
 
     def has_room(self, *, lasting: bool) -> bool:
         """Whether a call will find room soon. Lasting calls leave room for one that is short."""
@@ -748,7 +756,7 @@ class Connection:
     def _end(self, call: Call, trailers: dict[str, str]) -> None:
         """The server has ended a call; its trailers tell how."""
         head = self._heads.get(call.id, trailers)
-        error = status_error(head, trailers)
+        error = status_error(head, trailers, streaming=call.method in _LASTING)
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
             self._credentials.note_refusal(call.token)
             if not call.token_is_new or call.id in self._heads:  # it was valid when the call began
@@ -760,6 +768,9 @@ class Connection:
         call = self._calls.get(call_id)
         if call is not None:
             name = ErrorCode(code).name if code <= max(ErrorCode) else str(code)
+            if self.maybe_proxied and code != ErrorCode.REFUSED_STREAM:
+                call.end(reset_error(self.address, name))
+                return
             status = _STATUS_OF_RESET.get(code, StatusCode.INTERNAL)
             refused = code == ErrorCode.REFUSED_STREAM and call.id not in self._heads
             text = f"the server at {self.address} has reset the call ({name})"
@@ -771,11 +782,14 @@ class Connection:
         settings = dict(http2.parse_settings(payload))
         if not self._has_settings:
             settings.setdefault(http2.SETTINGS_MAX_CONCURRENT_STREAMS, http2.MAX_STREAM_ID)  # no limit
+            self.maybe_proxied = http2.SETTINGS_TAKES_PINGS not in settings
             self._has_settings = True
             self._settled.set()
         for name, value in settings.items():
             if name == http2.SETTINGS_MAX_FRAME_SIZE:
                 self._peer_frame_size = min(value, _MAX_FRAME_SIZE)
+            elif name == http2.SETTINGS_HEADER_TABLE_SIZE and value < http2.DEFAULT_TABLE_SIZE:
+                self._head = NO_TABLE + self._head.removeprefix(NO_TABLE)  # repeating it is harmless
             elif name == http2.SETTINGS_TAKES_PINGS:
                 self._takes_pings = value == 1
             elif name == http2.SETTINGS_MAX_CONCURRENT_STREAMS:

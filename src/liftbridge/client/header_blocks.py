@@ -16,6 +16,7 @@ from hpack import Decoder, HPACKError
 
 from liftbridge import http2, reasons
 from liftbridge.client.errors import RpcError, StatusCode, from_status
+from liftbridge.client.proxies import http_error
 from liftbridge.http2 import ConnectionFailure, ErrorCode
 
 _MOST_DECODED = 16
@@ -26,17 +27,9 @@ _REGULAR_HEADERS = (
     + http2.literal("user-agent", "liftbridge-python")
 )
 
-# What an HTTP status without a gRPC status means, as gRPC defines it. Proxies send such answers.
-_STATUS_OF_HTTP = {
-    "400": StatusCode.INTERNAL,
-    "401": StatusCode.UNAUTHENTICATED,
-    "403": StatusCode.PERMISSION_DENIED,
-    "404": StatusCode.UNIMPLEMENTED,
-    "429": StatusCode.UNAVAILABLE,
-    "502": StatusCode.UNAVAILABLE,
-    "503": StatusCode.UNAVAILABLE,
-    "504": StatusCode.UNAVAILABLE,
-}
+NO_TABLE = b"\x20"
+"""Begins a header block, and says that no dynamic table is used. Required once the peer has made the table
+smaller (RFC 7541, 4.2)."""
 
 
 class BlockDecoder:
@@ -87,8 +80,10 @@ def is_grpc(headers: dict[str, str]) -> bool:
     return headers.get("content-type", "").startswith("application/grpc")
 
 
-def status_error(head: dict[str, str], trailers: dict[str, str]) -> RpcError | None:
-    """What the end of a response means, None for OK."""
+def status_error(
+    head: dict[str, str], trailers: dict[str, str], *, streaming: bool = False
+) -> RpcError | None:
+    """What the end of a response means, None for OK. `streaming` calls last until the client ends them."""
     text = urllib.parse.unquote(trailers.get("grpc-message", ""))
     status = trailers.get("grpc-status", "")
     if status.isdecimal():
@@ -104,10 +99,5 @@ def status_error(head: dict[str, str], trailers: dict[str, str]) -> RpcError | N
             reason=trailers.get(reasons.TRAILER, ""),
         )
     if head.get(":status", "200") != "200" or not is_grpc(head):
-        http_status = head.get(":status", "none")
-        return from_status(
-            _STATUS_OF_HTTP.get(http_status, StatusCode.UNKNOWN),
-            f"a proxy or another kind of server has answered, not Liftbridge: HTTP status {http_status}, "
-            f"content-type {head.get('content-type')!r}; check the address, and the proxy if there is one",
-        )
+        return http_error(head.get(":status", "none"), head.get("content-type"), streaming=streaming)
     return from_status(StatusCode.INTERNAL, "the response ends without a status")

@@ -3,6 +3,9 @@
 Servers and proxies limit the calls on a connection, and a subscription is a call that does not end. When the
 subscriptions have taken a connection, the next one gets another.
 
+Behind a proxy, a subscription that is not being read can block every call on its connection, as it does with
+HAProxy. So subscriptions and workers get connections of their own there, and share them only above a limit.
+
 The connections run in the tasks of the client. All callers that request the same address at the same
 time wait for the same connection.
 
@@ -12,6 +15,7 @@ Tests: tests/client/test_client_calls.py.
 from __future__ import annotations
 
 import ssl
+import weakref
 from collections.abc import Mapping
 
 import anyio
@@ -21,6 +25,8 @@ from liftbridge.client.connection import NO_METADATA, Connection, open_connectio
 from liftbridge.client.credentials import Credentials
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
+
+_MAX_RESERVED = 16  # connections for lasting calls to one proxy, before these calls share them
 
 
 class Pool:
@@ -40,6 +46,7 @@ class Pool:
         self.credentials = credentials
         self._options = options
         self._connections: dict[str, list[Connection]] = {}
+        self._reserved: weakref.WeakSet[Connection] = weakref.WeakSet()  # opened for lasting calls
         self._locks: dict[str, anyio.Lock] = {}
         self._closed = False
 
@@ -62,15 +69,25 @@ class Pool:
         if connection is not None:
             return connection
         async with self._locks.setdefault(address, anyio.Lock()):
-            return self._with_room(address, lasting=lasting) or await self._open(address)
+            return self._with_room(address, lasting=lasting) or await self._open(address, lasting=lasting)
 
     def _with_room(self, address: str, *, lasting: bool) -> Connection | None:
+        reserved = []
         for connection in self._connections.get(address, ()):
-            if connection.lost is None and not connection.draining and connection.has_room(lasting=lasting):
+            if connection.lost is not None or connection.draining or not connection.has_room(lasting=lasting):
+                continue
+            if not connection.maybe_proxied:
                 return connection
-        return None
+            if connection in self._reserved:
+                reserved.append(connection)
+            elif not lasting:
+                return connection
+        if not lasting or not reserved:
+            return None
+        least_busy = min(reserved, key=lambda each: each.lasting_calls)
+        return least_busy if not least_busy.lasting_calls or len(reserved) >= _MAX_RESERVED else None
 
-    async def _open(self, address: str) -> Connection:
+    async def _open(self, address: str, *, lasting: bool) -> Connection:
         connection = await open_connection(address, self.tls, self._options, self.credentials, self._metadata)
         # From here on the client's tasks own it, so that giving up the wait leaks nothing.
         try:
@@ -89,6 +106,8 @@ class Pool:
                 connection.close("it sends no HTTP/2 settings")
         if not ready:
             await connection.ready()  # raises why
+        if lasting:
+            self._reserved.add(connection)
         others = self._connections.get(address, ())
         self._connections[address] = [*(each for each in others if each.lost is None), connection]
         return connection

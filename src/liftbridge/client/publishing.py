@@ -256,6 +256,11 @@ class Publisher:
         """Messages that are not settled yet."""
         return len(self._in_flight) + len(self._unsent) + self._held
 
+    @property
+    def maybe_lost(self) -> int:
+        """With `AckPolicy.NONE`: how many messages were refused, or sent on a call that broke."""
+        return self._unacked.maybe_lost
+
     def _is_full(self) -> bool:
         return self.outstanding >= self._max_in_flight or self._bytes >= self._max_bytes
 
@@ -333,6 +338,7 @@ class Publisher:
                 self._fail_all(error)
             except RpcError as error:
                 self._open = False
+                self._unacked.call_broke(error.message)
                 if self._ending:
                     self._ended.set()
                     continue
@@ -448,6 +454,7 @@ class Publisher:
                     future.give_up = now + self._retry_timeout
                 self._in_flight[future.correlation_id] = future
         if silent:
+            self._unacked.note_sent(len(frames))
             self._router.leaders.avoid(self._stream)
             self._settled.wake()
         return b"".join(frames)
@@ -582,6 +589,7 @@ class Publisher:
                 self._answered = anyio.current_time()
                 self._end_for_renewal(call)
             await anyio.lowlevel.checkpoint()
+        self._unacked.confirm()
         if self._renewing:
             self._router.note_refusal(call.token)
         raise RpcError(StatusCode.UNAVAILABLE, "the server has ended PublishAsync", may_have_run=True)
@@ -808,6 +816,7 @@ class Publisher:
     def close(self, reason: str) -> None:
         """Take no more messages; what is not settled fails."""
         self._closed = True
+        self._unacked.call_broke(reason)
         if self._last_refusal:
             reason += f" while the server refused them ({self._last_refusal})"
         if self.outstanding:  # the program has left the block by an exception, and may await no future

@@ -180,6 +180,11 @@ class Publisher(_Facade[publishing.Publisher]):
         """Messages that are not settled yet."""
         return self._original.outstanding
 
+    @property
+    def maybe_lost(self) -> int:
+        """With `AckPolicy.NONE`: how many messages were refused, or sent on a call that broke."""
+        return self._original.maybe_lost
+
 
 class Subscription(_Facade[subscription.Subscription]):
     """Messages of one partition; made by `Client.subscribe`.

@@ -1,8 +1,9 @@
-"""Messages that a publisher has sent without asking for acks, in case a server refuses them.
+"""Messages that a publisher has sent without asking for acks, in case they are refused or their call breaks.
 
 Such a message counts as done when it is sent. But servers answer refused ones all the same. When the token of
 a call has expired, they refuse everything that follows, and the publisher sends that again with a new token.
-Messages that cannot be sent again are lost, and a warning says so.
+Messages that cannot be sent again are lost, and a warning says so. So does one when a call breaks: only the
+orderly end of a call confirms that the server has read its messages.
 
 Invariants:
 - At most `_REMEMBERED_BYTES` are kept, and nothing for a client whose token cannot change.
@@ -38,7 +39,31 @@ class Unacked:
         self._sent: OrderedDict[str, tuple[bytes, int]] = OrderedDict()
         self._bytes = 0
         self._renewed = self._warned = -math.inf
-        self._lost = 0
+        self._lost = 0  # refused since the last warning
+        self._unconfirmed = 0  # sent on the current call
+        self.maybe_lost = 0
+        """The number of messages that were refused, or sent on a call that broke."""
+
+    def note_sent(self, count: int) -> None:
+        """Count messages that are about to be sent on the current call."""
+        self._unconfirmed += count
+
+    def confirm(self) -> None:
+        """The server has read all messages of the call, and has ended it."""
+        self._unconfirmed = 0
+
+    def call_broke(self, cause: str) -> None:
+        """Warn of the messages of a call that has ended without a confirmation."""
+        if self._unconfirmed:
+            logger.warning(
+                "publisher of stream %r: the call broke, so some of the last %d messages without acks may be "
+                "lost: %s",
+                self._stream,
+                self._unconfirmed,
+                cause,
+            )
+        self.maybe_lost += self._unconfirmed
+        self._unconfirmed = 0
 
     def remember(self, future: PublishFuture) -> None:
         """Keep a message that is about to be sent."""
@@ -63,12 +88,14 @@ class Unacked:
         """
         frame, partition = self._sent.pop(correlation_id, (b"", 0))
         self._bytes -= len(frame)
+        self._unconfirmed = max(0, self._unconfirmed - 1)
         now = anyio.current_time()
         due = renewing or now >= self._renewed + _RENEWAL_PAUSE
         if frame and due and isinstance(error, PermissionDeniedError):
             self._renewed = now
             return PublishFuture(correlation_id, frame, partition)
         self._lost += 1
+        self.maybe_lost += 1
         if now >= self._warned + _WARNING_PAUSE:
             logger.warning(
                 "publisher of stream %r: messages without acks were refused and are lost, %d since the last "
