@@ -155,6 +155,24 @@ def test_go_client_is_sent_to_the_new_leader_once(shared):
     assert drain(forwarded)[1] is Code.UNAVAILABLE
 
 
+def test_stopping_server_ends_subscriptions_before_the_go_client_closes_their_connection(tmp_path):
+    go = {"grpc.primary_user_agent": "grpc-go/1.0"}
+    balanced = {"grpc.default_authority": "balancer:1"}
+    with Servers(tmp_path, 2, NO_FAILOVER | {"external.addresses": ["*=balancer:1"]}) as servers:
+        name, leader, other = stream_and_servers(servers)
+        ending = [subscribe(leader.api(**go, **balanced), name), subscribe(other.api(**go), name)]
+        staying = [subscribe(leader.api(**go), name), subscribe(leader.api(**balanced), name)]
+        assert other.stop() == 0
+        for reading in ending:
+            assert (drain(reading)[1], reading.details()) == (
+                Code.UNAVAILABLE,
+                "a server is shutting down; subscribe again",
+            )
+        staying.append(subscribe(leader.api(**go, **balanced), name))
+        publish(leader.api(), name, b"x")
+        assert [next(reading).value for reading in staying] == [b"x"] * 3
+
+
 def test_calls_continue_when_leaders_are_frozen_and_killed(tmp_path):
     with Servers(tmp_path, 3, CONFIG) as servers:
         name, first, other = stream_and_servers(servers, replicationFactor=3)

@@ -203,7 +203,7 @@ class ApiServicer(PublishServicer):
     async def Subscribe(self, input_message: api_pb2.SubscribeRequest, request: Request) -> None:
         where = input_message.stream, input_message.partition
         local = partial(self._subscribe, input_message, request)
-        await self.forwarder.server_streaming(request, input_message, local, where)
+        await self.forwarder.subscription(request, input_message, local, where)
 
     async def _subscribe(self, input_message: api_pb2.SubscribeRequest, request: Request) -> None:
         consumer = input_message.consumer

@@ -98,12 +98,11 @@ class MetadataResponses:
         alone = self._own.dialled and len(self._state.brokers) <= 1
         return dialled if alone and dialled is not None else self._own.client
 
-    def is_direct(self, authority: str) -> bool:
-        """Whether a client has dialled an address that it is given for this server and for no other."""
+    def servers_at(self, authority: str) -> set[str]:
+        """Return the servers, running or not, for which a client is given the address that it has dialled."""
         dialled = parse_authority(authority)
         given = self._addresses(self._address_for(dialled), self._external.place_of(dialled))
-        named = {server for server, (host, port) in given.items() if (host.lower(), port) == dialled}
-        return named == {self._server_id}
+        return {server for server, (host, port) in given.items() if (host.lower(), port) == dialled}
 
     async def _describe_everything(self, own: Address, place: int) -> Frames:
         return _framed(
@@ -123,12 +122,15 @@ class MetadataResponses:
         return response.SerializeToString()
 
     def _describe_brokers(self, own: Address, place: int) -> bytes:
-        """Describe the active brokers, for a client at `place`."""
+        """Describe the active brokers, for a client at `place`. This server is always included, because the
+        client has reached it."""
         state = self._state
         response = api_pb2.FetchMetadataResponse(
             producerNumbers=state.feature_level >= NUMBERS_LEVEL, forwardsCalls=True
         )
         for broker, (host, port) in self._addresses(own, place).items():
+            if broker != self._server_id and not state.brokers[broker].alive:
+                continue
             load = state.load(broker)
             response.brokers.add(
                 id=broker,
@@ -140,12 +142,11 @@ class MetadataResponses:
         return response.SerializeToString()
 
     def _addresses(self, own: Address, place: int) -> dict[str, Address]:
-        """Return the addresses of the active brokers, for a client at `place` (`ExternalAddresses`). This
-        server is always included, because the client has reached it."""
+        """Return the addresses of all brokers, for a client at `place` (`ExternalAddresses`)."""
         ordinary = {
             broker.id: (host, int(port))
             for broker in self._state.brokers.values()
-            if broker.alive and broker.addresses
+            if broker.addresses
             for host, _, port in [broker.addresses[0].rpartition(":")]
         }
         ordinary[self._server_id] = own

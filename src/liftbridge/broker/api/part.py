@@ -36,8 +36,6 @@ from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.part import Storage
 from liftbridge.broker.forwarding.callers import GET_KEY, Callers
 from liftbridge.broker.forwarding.forwarder import Forwarder
-from liftbridge.broker.forwarding.redirects import Redirects
-from liftbridge.broker.forwarding.upstreams import Upstreams
 from liftbridge.broker.internal_streams.activity import Activity
 from liftbridge.broker.internal_streams.creation import InternalPartitions, create_internal_streams
 from liftbridge.broker.internal_streams.cursor_listing import LIST, CursorListing
@@ -65,7 +63,6 @@ class Api(Part):
     """See the module."""
 
     _clients: ApiServicer
-    _upstreams: Upstreams
     _forwarder: Forwarder | None = None
     _group_lags: GroupLags | None = None
     _queues: Queues | None = None
@@ -121,7 +118,8 @@ class Api(Part):
 
     def _use_peer_tls(self, ssl_context: ssl.SSLContext) -> None:
         self._metadata.cluster.peers.use_tls(ssl_context)
-        self._upstreams.use_tls(ssl_context)
+        assert self._forwarder is not None, "certificates are reloaded after the start"
+        self._forwarder.upstreams.use_tls(ssl_context)
 
     def _add_services(self, publisher: InternalPublisher) -> None:
         """Create what uses the internal streams, and then the services."""
@@ -153,9 +151,7 @@ class Api(Part):
             self.tasks.start_soon(activity.run)
         authorizer = self._parts[Access].authorizer
         responses = MetadataResponses(broker, self._connections.addresses, state, streams)
-        self._upstreams = Upstreams(self._parts, self.tasks)
-        forwarder = Forwarder(self._parts, self._callers, self._upstreams, Redirects(responses.is_direct))
-        self._forwarder = forwarder
+        forwarder = self._forwarder = Forwarder(self._parts, self.tasks, self._callers, responses.servers_at)
         self._clients = ApiServicer(
             self._parts, cursors, self._groups, group_starts, self._subscriptions, responses, forwarder
         )
@@ -183,6 +179,8 @@ class Api(Part):
     async def stop(self) -> None:
         health = self._connections.health
         health.set_serving(False)
+        assert self._forwarder is not None, "only a part that has started is stopped"
+        self._forwarder.go_subscriptions.before_leaving()
         if self._queues is not None:
             await self._queues.stop()
         await self._metadata.cluster.transfer_leadership(
@@ -192,6 +190,7 @@ class Api(Part):
         await self._parts[Replication].held_messages.wait_all_taken()
         with trio.move_on_after(TELL_HEALTH_SECONDS):
             await health.wait_notified()
+        await self._forwarder.go_subscriptions.before_ending_publishers()
         with trio.move_on_after(GRACE_SECONDS):
             await self._clients.finish_publishing()
         await self._connections.rpc.shutdown(GRACE_SECONDS)

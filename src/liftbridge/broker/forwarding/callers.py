@@ -40,6 +40,16 @@ def metadata_value(context: CallContext, name: str) -> str | None:
     return None
 
 
+def is_go_program(context: CallContext) -> bool:
+    """Whether a client uses grpc-go, as go-liftbridge does."""
+    return "grpc-go" in (metadata_value(context, USER_AGENT) or "")
+
+
+def is_python_client(context: CallContext) -> bool:
+    """Whether a client is `liftbridge.client`, of any release."""
+    return (metadata_value(context, USER_AGENT) or "").startswith("liftbridge-python")
+
+
 def forwarded_metadata(context: CallContext, key: str) -> dict[str, str]:
     """Return the metadata with which to forward a call to the server that has `key`."""
     # Of several values with one name, handlers use the first.

@@ -31,6 +31,7 @@ from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.forwarding.callers import FORWARDED, Callers, metadata_value
 from liftbridge.broker.forwarding.errors import NotResponsibleError
+from liftbridge.broker.forwarding.go_subscriptions import GoSubscriptions
 from liftbridge.broker.forwarding.redirects import Redirects
 from liftbridge.broker.forwarding.upstreams import Upstreams
 from liftbridge.broker.parts import Parts
@@ -56,11 +57,15 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message]])
 class Forwarder:
     """See the module. The methods raise RpcFailedError, and the errors of the local handler."""
 
-    def __init__(self, parts: Parts, callers: Callers, upstreams: Upstreams, redirects: Redirects) -> None:
-        self.redirects = redirects
-        self._callers = callers
-        self._upstreams = upstreams
+    def __init__(
+        self, parts: Parts, tasks: trio.Nursery, callers: Callers, servers_at: Callable[[str], set[str]]
+    ) -> None:
+        """`servers_at` returns the servers for which an authority is advertised."""
         self._broker = parts[Metadata].controller.broker
+        self._callers = callers
+        self.upstreams = Upstreams(parts, tasks)
+        self.redirects = Redirects(self._broker, servers_at)
+        self.go_subscriptions = GoSubscriptions(parts[Metadata].cluster, servers_at)
         self._state = parts[Metadata].controller.state
         self._authorizes = parts[Access].authorizer is not None
         self._election_seconds = 2 * parts[Metadata].cluster.timeouts.session
@@ -80,11 +85,18 @@ class Forwarder:
         """
         return await self._serve(request, local, partial(_relay_unary, request, message), waits=waits)
 
-    async def server_streaming(
+    async def subscription(
         self, request: Request, message: Message, local: Callable[[], Awaitable[None]], partition: Hashable
     ) -> None:
         """Let `local` send the responses of a subscription to a partition, or relay them."""
-        await self._serve(request, local, partial(_relay_server_streaming, request, message), partition)
+
+        async def relay(call: Call) -> None:
+            with self.go_subscriptions.forwarding(request):
+                await call.send(message_frame(message.SerializeToString()), last=True)
+                await _relay_responses(request, call, await call.receive_bytes())
+
+        async with self.go_subscriptions.serving(request):
+            await self._serve(request, local, relay, partition)
 
     async def bidirectional(
         self,
@@ -133,7 +145,7 @@ class Forwarder:
             return False
         # A server of an earlier release would judge the call by the certificate of this server.
         needs_certificate = self._authorizes and metadata_value(context, AUTHORIZATION) is None
-        return not (server and needs_certificate) or self._upstreams.accepts_identity(server)
+        return not (server and needs_certificate) or self.upstreams.accepts_identity(server)
 
     def _patience(self, context: CallContext, began: float) -> float:
         """Return for how many seconds a call may wait for a leader."""
@@ -142,7 +154,7 @@ class Forwarder:
         return min(self._election_seconds, WAITING_SHARE * (context.deadline - began))
 
     async def _forward(self, server: str, context: CallContext, relay: Callable[[Call], Awaitable[T]]) -> T:
-        async with self._upstreams.call(server, context) as call:
+        async with self.upstreams.call(server, context) as call:
             self._total += 1
             self._running += 1
             try:
@@ -193,11 +205,6 @@ async def _relay_unary(request: Request, message: Message, call: Call) -> Frames
         response += received
     request.trailing = _own_metadata(call.trailing)
     return Frames(response)
-
-
-async def _relay_server_streaming(request: Request, message: Message, call: Call) -> None:
-    await call.send(message_frame(message.SerializeToString()), last=True)
-    await _relay_responses(request, call, await call.receive_bytes())
 
 
 async def _relay_bidirectional(

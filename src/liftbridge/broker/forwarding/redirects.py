@@ -20,12 +20,11 @@ from collections.abc import Callable, Hashable
 
 import trio
 
-from liftbridge.broker.forwarding.callers import USER_AGENT, metadata_value
+from liftbridge.broker.forwarding.callers import is_go_program, is_python_client, metadata_value
 from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.client.relays import UNREACHABLE
 from liftbridge.rpc import CallContext, StatusCode, rpc_error
 
-PYTHON_CLIENT = "liftbridge-python"
 # How long an interrupted subscription is remembered. go-liftbridge returns at once.
 RETURN_SECONDS = 5.0
 
@@ -34,16 +33,18 @@ class Redirects:
     """See the module.
 
     Args:
-        is_direct: whether an authority is the advertised address of this server, and of no other.
+        broker: the id of this server.
+        servers_at: returns the servers for which an authority is advertised.
     """
 
-    def __init__(self, is_direct: Callable[[str], bool]) -> None:
-        self._is_direct = is_direct
+    def __init__(self, broker: str, servers_at: Callable[[str], set[str]]) -> None:
+        self._broker = broker
+        self._servers_at = servers_at
         self._interrupted: OrderedDict[tuple[str, Hashable], float] = OrderedDict()  # with their expiry
 
     def note_interruption(self, context: CallContext, partition: Hashable) -> None:
         """Remember a subscription that has ended because this server no longer leads its partition."""
-        if "grpc-go" not in (metadata_value(context, USER_AGENT) or ""):
+        if not is_go_program(context):
             return
         now = trio.current_time()
         while self._interrupted and next(iter(self._interrupted.values())) < now:
@@ -60,8 +61,8 @@ class Redirects:
         if unreachable is not None:
             if unreachable != refusal.server:
                 raise refusal
-        elif self._is_direct(context.authority):
-            if (metadata_value(context, USER_AGENT) or "").startswith(PYTHON_CLIENT):
+        elif self._servers_at(context.authority) == {self._broker}:
+            if is_python_client(context):
                 raise refusal
             if self._interrupted.pop((context.peer, partition), 0.0) > trio.current_time():
                 raise rpc_error(StatusCode.UNAVAILABLE, f"{refusal.status.status_message}; subscribe again")
