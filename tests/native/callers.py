@@ -2,28 +2,14 @@
 
 from __future__ import annotations
 
-from liftbridge._wire import Outgoing, Turn
-
-
-class Upstream(Outgoing):
-    """Keeps what is sent to NATS."""
-
-    written = b""
-
-    def queue(self, data):
-        self.written += data
-
-    def take(self):
-        written, self.written = self.written, b""
-        return written
+from liftbridge._wire import SendBuffer, Turn
 
 
 def upstream(max_message=1 << 20, is_open=True):
     """The way to NATS: it takes messages of so many bytes, or is closed."""
-    way = Upstream(Turn())
+    way = SendBuffer(Turn())
     way.max_message, way.limit = max_message, 1 << 30
-    if is_open:
-        way.begin(-1)
+    way.is_open = is_open
     return way
 
 

@@ -10,9 +10,9 @@ from liftbridge._wire import (
     CopyQueue,
     DirectPath,
     NatsParser,
-    Outgoing,
     PartitionSink,
     RouteTable,
+    SendBuffer,
     StreamRoute,
     Turn,
     copy_mark,
@@ -24,25 +24,21 @@ from liftbridge.proto import api_pb2
 FUTURE = 1 << 62  # so that no path is idle
 
 
-class Wire(Outgoing):
+class Wire(SendBuffer):
     """Keeps what is sent to NATS."""
 
     def __init__(self, turn):
-        self.written = b""
         self.max_message = self.limit = 1 << 20
-        self.begin(-1)
-
-    def queue(self, data):
-        self.written += data
+        self.is_open = True
 
     def take(self):
         """Return the payloads since the last call."""
-        payloads = []
-        while line := re.match(rb"PUB \S+ (\d+)\r\n", self.written):
+        payloads, written = [], super().take()
+        while line := re.match(rb"PUB \S+ (\d+)\r\n", written):
             end = line.end() + int(line[1])
-            payloads.append(self.written[line.end() : end])
-            self.written = self.written[end + 2 :]
-        assert not self.written
+            payloads.append(written[line.end() : end])
+            written = written[end + 2 :]
+        assert not written
         return payloads
 
 

@@ -33,7 +33,7 @@ cdef class AckRouter(Sink):
         free(self.slots)
         free(self.waiting)
 
-    def open(self, owner, RouteTable table, Outgoing upstream, bint unary=False) -> PublishCall:
+    def open(self, owner, RouteTable table, SendBuffer upstream, bint unary=False) -> PublishCall:
         """Return a new call with its own inbox. `close` must follow."""
         cdef uint64_t slot
         cdef PublishCall call

@@ -57,7 +57,7 @@ cdef class CopyQueue:
     """
 
     cdef Turn turn
-    cdef Outgoing upstream
+    cdef SendBuffer upstream
     cdef object flush  # `send`, as one object, so that a turn calls it once
     cdef Bytes data
     cdef size_t sent
@@ -69,7 +69,7 @@ cdef class CopyQueue:
     cdef readonly uint64_t repeated
     cdef readonly uint64_t dropped
 
-    def __init__(self, Turn turn not None, Outgoing upstream not None):
+    def __init__(self, Turn turn not None, SendBuffer upstream not None):
         self.turn = turn
         self.upstream = upstream
         self.flush = self.send_due

@@ -94,7 +94,7 @@ cdef class PublishCall(Intake):
     cdef readonly bytes inbox
     cdef readonly uint64_t slot
     cdef readonly uint64_t generation
-    cdef readonly Outgoing upstream
+    cdef readonly SendBuffer upstream
     cdef public object owner
     cdef public CallStream outlet
     cdef public bint awaited
@@ -131,7 +131,7 @@ cdef class PublishCall(Intake):
     cdef bint full           # whether one of them has a full batch
 
     def __init__(
-        self, owner, RouteTable table, bytes inbox, uint64_t slot, uint64_t generation, Outgoing upstream not None,
+        self, owner, RouteTable table, bytes inbox, uint64_t slot, uint64_t generation, SendBuffer upstream not None,
         bint unary=False,
     ):
         self.owner = owner

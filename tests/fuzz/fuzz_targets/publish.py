@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 from fuzz_targets.script import Script, pieces, written
-from liftbridge._wire import AckRouter, Obstacle, Outgoing, RouteTable, StreamRoute, Turn, whole_messages
+from liftbridge._wire import AckRouter, Obstacle, RouteTable, SendBuffer, StreamRoute, Turn, whole_messages
 from liftbridge.client.partitioners import partition_of_key
 from liftbridge.proto import api_pb2
 
@@ -91,27 +91,17 @@ def run(data: bytes) -> None:
     if options & 4:
         call.permit = lambda stream: b"not allowed" if stream == b"strict" else None
     refused = feed(call, bytes(wire), cuts)
-    sent, answers = publishes(bytes(call.upstream.written)), answers_of(call.take_answers())
+    sent, answers = publishes(call.upstream.take()), answers_of(call.take_answers())
     check(bytes(wire), options, refused, sent, answers, call.outstanding)
     router.close(call)
     assert len(router) == 0
 
 
-class Upstream(Outgoing):
-    """Keeps what is sent to NATS."""
-
-    written = b""
-
-    def queue(self, data: bytes) -> None:
-        self.written += data
-
-
-def upstream(max_message: int, *, is_open: bool = True) -> Outgoing:
+def upstream(max_message: int, *, is_open: bool = True) -> SendBuffer:
     """The way to NATS."""
-    way = Upstream(Turn())
+    way = SendBuffer(Turn())
     way.max_message = max_message
-    if is_open:
-        way.begin(-1)
+    way.is_open = is_open
     return way
 
 

@@ -1,4 +1,4 @@
-"""Checks every gRPC call before its handler runs.
+"""Checks every gRPC call before its handler runs, and the streams of publishers in the publish pipeline.
 
 The identity of a client is the common name in its verified certificate, as in the original server, or the
 name of its token (`token_clients.py`). This check comes first, so a denied call has no effect and reveals
@@ -51,6 +51,7 @@ logger = logging.getLogger("liftbridge.authz")
 
 End = Callable[[Status], None]
 _MOST_WARNINGS = 20
+(_MAY_PUBLISH,) = RPCS[API + "Publish"].checks
 HEALTH = "/grpc.health.v1.Health/"
 # How late calls may end after the expiry of a token.
 EXPIRY_SECONDS = 1.0
@@ -313,15 +314,14 @@ class Authorizer:
     def permit(self, context: CallContext) -> Callable[[bytes], bytes | None]:
         """Return the function that a `PublishCall` calls for each stream, and not for each message."""
         peer = context.peer
-        (check,) = RPCS[API + "PublishAsync"].checks
 
         def ask(name: bytes) -> bytes | None:
             client, resource = self.client_of(context), name.decode()
-            if client and self._allows(client, check, resource):
-                self.audit.allowed(client, check.action, resource, peer)
+            if client and self._allows(client, _MAY_PUBLISH, resource):
+                self.audit.allowed(client, PUBLISH, resource, peer)
                 return None
-            self.audit.denied(client, check.action, resource, peer)
-            text: str = _refused(check.action, resource).status_message
+            self.audit.denied(client, PUBLISH, resource, peer)
+            text: str = _refused(PUBLISH, resource).status_message
             return text.encode()
 
         return ask
