@@ -56,7 +56,7 @@ LOG_INTERVAL = 60.0
 """Removals are logged at most this often: a busy log with a size limit loses many segments a second."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class _Entry:
     """A partition that is registered with the cleaner."""
 
@@ -70,7 +70,7 @@ class _Entry:
     quiet_until: float = -inf  # removals are not logged before this time
 
 
-@dataclass(order=True)
+@dataclass(order=True, slots=True)
 class _Due:
     """The time at which the next job of a partition may start, by Trio's clock."""
 

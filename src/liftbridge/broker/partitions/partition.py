@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from math import inf
 from pathlib import Path
 
@@ -59,6 +60,11 @@ __all__ = ["LOST", "Partition", "State"]
 # The position of a replica that may have lost messages.
 LOST = Position(0, 0, 0, lost=True)
 NOT_LEADER = "another server leads the partition, or nobody does; publish again"
+
+_NO_TIMEOUT = nullcontext()
+# Shared by all replicas that are ready, to save memory.
+_READY = trio.Event()
+_READY.set()
 
 logger = logging.getLogger("liftbridge.partition")
 
@@ -90,8 +96,8 @@ class Partition:
         "_changed",
         "_problems",
         "_services",
+        "_sleeping",
         "_state",
-        "_wakeup",
         "checked",
         "closed",
         "closing",
@@ -144,14 +150,12 @@ class Partition:
         self.replicates_only = replicates_only
         self._state = State.PAUSED if model.paused and not replicates_only else State.OPENING
         self.subscribers = 0
-        self.ready = trio.Event()
-        if model.paused:  # nobody waits for it
-            self.ready.set()
+        self.ready = _READY if model.paused else trio.Event()
         self.closing = self.closed = self._state is State.PAUSED  # it gets no task and no log
         self.checked = False
         self.elected = elected
         self.predecessor = ""
-        self._wakeup: trio.Event | None = None
+        self._sleeping: trio.lowlevel.Task | None = None
         self._changed = changed
         self._services = services
 
@@ -406,6 +410,7 @@ class Partition:
     def set_ready(self) -> None:
         """Let those continue who wait for the role to begin."""
         self.ready.set()
+        self.ready = _READY
         self.waiters.wake()
         self._changed(self)
 
@@ -415,16 +420,19 @@ class Partition:
 
     async def sleep(self, seconds: float = inf) -> None:
         """Wait until the state, the settings or a problem has changed, or the metadata while offline."""
-        self._wakeup = trio.Event()
-        if seconds == inf:  # a cancel scope would cost memory in each idle replica
-            await self._wakeup.wait()
-        else:
-            with trio.move_on_after(seconds):
-                await self._wakeup.wait()
+        # An event and a cancel scope would add 1.5 KiB to each idle replica.
+        with _NO_TIMEOUT if seconds == inf else trio.move_on_after(seconds):
+            self._sleeping = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(self._abort_sleep)
+
+    def _abort_sleep(self, _: object) -> trio.lowlevel.Abort:
+        self._sleeping = None
+        return trio.lowlevel.Abort.SUCCEEDED
 
     def _wake_task(self) -> None:
-        if self._wakeup is not None:
-            self._wakeup.set()
+        task, self._sleeping = self._sleeping, None
+        if task is not None:
+            trio.lowlevel.reschedule(task)
 
     def stop(self) -> None:
         """Have the task close the log. A leader stores messages until then."""

@@ -16,7 +16,7 @@ A stream with thousands of partitions is created in slices (`time_slices.py`), e
 `wait_created` waits for the last one.
 
 Invariants:
-- The tasks that use or delete the directory of a replica run one after another (`_LocalStream.released`).
+- The tasks that use or delete the directory of a replica run one after another (`_LocalStream.reserve`).
 - A directory has the UUID of the stream, so a new stream never gets the files of an old one with the same
   name.
 - All partitions are closed before `run` ends.
@@ -92,7 +92,7 @@ class _LocalStream:
     """The partitions of one stream that have replicas here, by id.
 
     Attributes:
-        released: for each directory, an event that is set when the last task that needs it has ended.
+        in_use: the directories that a task uses, each with the events of the tasks that wait for it.
         complete: set when all partitions were created.
         resume_all: a publish to any partition resumes those that are paused, so publishers have to ask.
         subjects: those of partition 0 when the route was made.
@@ -100,7 +100,7 @@ class _LocalStream:
 
     name: bytes
     partitions: dict[int, Partition] = field(default_factory=dict)
-    released: dict[int, trio.Event] = field(default_factory=dict)
+    in_use: dict[int, tuple[trio.Event, ...]] = field(default_factory=dict)
     complete: trio.Event = field(default_factory=trio.Event)
     deleted: bool = False
     resume_all: bool = False
@@ -110,17 +110,33 @@ class _LocalStream:
         """Whether a partition is neither deleted nor replaced by a new object."""
         return not self.deleted and self.partitions.get(partition.model.id) is partition
 
-    def reserve(self, partition_id: int) -> tuple[trio.Event | None, trio.Event]:
-        """Queue for the directory of a replica. Returns the event to wait for, and the one to set after
-        use."""
-        previous = self.released.get(partition_id)
-        self.released[partition_id] = released = trio.Event()
-        return previous, released
+    def reserve(self, partition_id: int) -> Awaitable[None]:
+        """Queue for the directory of a replica now. Await the result before using it, and `release` it then.
+        The wait cannot be cancelled, because the tasks before it are cancelled too."""
+        if partition_id not in self.in_use:
+            self.in_use[partition_id] = ()
+            return _wait_shielded(None)
+        turn = trio.Event()
+        self.in_use[partition_id] += (turn,)
+        return _wait_shielded(turn)
+
+    def release(self, partition_id: int) -> None:
+        """Pass a directory on to the next task."""
+        if waiting := self.in_use.pop(partition_id):
+            self.in_use[partition_id] = waiting[1:]
+            waiting[0].set()
 
     async def wait_released(self) -> None:
         """Wait for all tasks that use the directories, after the partitions were stopped."""
-        for released in list(self.released.values()):
-            await released.wait()
+        for partition_id in list(self.in_use):
+            await self.reserve(partition_id)
+            self.release(partition_id)
+
+
+async def _wait_shielded(event: trio.Event | None) -> None:
+    if event is not None:
+        with trio.CancelScope(shield=True):
+            await event.wait()
 
 
 @dataclass
@@ -516,27 +532,21 @@ class Streams:
         if partition.closed:
             self._adjust_paused(local, partition)
         else:
-            self._nursery.start_soon(self._run_replica, local, partition, previous, *local.reserve(model.id))
+            turn = local.reserve(model.id)
+            self._nursery.start_soon(self._run_replica, local, partition, previous, turn, name="replica")
 
     async def _run_replica(
-        self,
-        local: _LocalStream,
-        partition: Partition,
-        previous: Partition | None,
-        available: trio.Event | None,
-        released: trio.Event,
+        self, local: _LocalStream, partition: Partition, previous: Partition | None, turn: Awaitable[None]
     ) -> None:
         """Run a replica as soon as its directory is available. `previous` is the object that it replaces."""
-        if available is not None:
-            with trio.CancelScope(shield=True):  # the previous task is cancelled too
-                await available.wait()
+        await turn
         if previous is not None:
             partition.data.keep_committed(previous.data)
-        del previous, available  # this task may run for months
+        del previous, turn  # this task may run for months
         try:
             await self._lifecycle.run(partition)
         finally:
-            released.set()
+            local.release(partition.model.id)
         if local.has(partition):
             self._adjust_paused(local, partition)
 
@@ -716,16 +726,13 @@ class Streams:
         self._logger.info(HAS_MOVED, stream.name, model.id)
         if self._nursery is not None:
             key = stream.stream_id, model.id
-            self._nursery.start_soon(self._remove_replica, local, key, *local.reserve(model.id))
+            self._nursery.start_soon(self._remove_replica, local, key, local.reserve(model.id))
 
-    async def _remove_replica(
-        self, local: _LocalStream, key: PartitionKey, available: trio.Event | None, released: trio.Event
-    ) -> None:
+    async def _remove_replica(self, local: _LocalStream, key: PartitionKey, turn: Awaitable[None]) -> None:
         """Delete the files of a replica that was moved away if other servers have all its data."""
         stream_id, partition_id = key
         with trio.CancelScope(shield=True):
-            if available is not None:
-                await available.wait()
+            await turn
             if partition_id not in local.partitions:  # otherwise the replica has returned
                 directory = self._files.directory(stream_id, partition_id)
                 stream = self._state.stream_by_id(stream_id)
@@ -737,7 +744,7 @@ class Streams:
                 else:
                     what = f"{local.name.decode()}/{partition_id}, which no other running server has whole"
                     await trio.to_thread.run_sync(self._files.keep, directory, what)
-        released.set()
+        local.release(partition_id)
 
     async def clean_up(self) -> None:
         """Finish deletions that a stop has interrupted, delete files of replicas that were moved away
@@ -746,11 +753,11 @@ class Streams:
         deleted = set(map(str, self._state.deleted_ids))
         for key in await trio.to_thread.run_sync(self._files.clean_up, streams, deleted):
             local, stream = self._local.get(key[0]), self._state.stream_by_id(key[0])
-            if local is None or stream is None or key[1] in local.released:
-                continue  # it has been deleted or moved during this run of the server
+            if local is None or stream is None or key[1] in local.in_use:
+                continue  # it is open, or another task handles its files
             if self._broker not in stream.partitions[key[1]].replicas:
                 self._logger.info(HAS_MOVED, stream.name, key[1])
-                await self._remove_replica(local, key, *local.reserve(key[1]))
+                await self._remove_replica(local, key, local.reserve(key[1]))
 
 
 def _most_open_files() -> int:
