@@ -11,7 +11,7 @@ from partition_reports import reports
 from waiting import until_async
 
 from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.partition_health import FAULTS, Cause
+from liftbridge.broker.partition_health import FAULTS, Cause, Problem
 from liftbridge.broker.partitions.partition import State
 from liftbridge.log.encryption_keys import VARIABLE
 from liftbridge.proto import api_pb2
@@ -129,6 +129,19 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
         await leader.publish(b"after")
         values = [value for value in await leader.read() if value != LARGE]
         assert values == [b"before", b"meanwhile", b"after"]
+
+
+async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(tmp_path, monkeypatch):
+    monkeypatch.setattr("liftbridge.broker.partitions.backoff.FIRST_DELAY", 3600)
+    async with scene_of(fault_of("an fdatasync fails"), tmp_path) as scene:
+        leader, follower = await two_replicas(scene)
+        assert await leader.publish(b"before") == 0
+        partition, log = follower.partition, follower.partition.data.log
+        partition.data.outdated = True
+        partition.take_offline(Problem(Cause.LOG_DAMAGED, "its log is an old copy", reads=False))
+        await until_async(lambda: partition.state is State.FOLLOWING and len(partition.model.isr) == 2)
+        assert partition.data.log is not log
+        assert partition.data.log.next_offset == 1
 
 
 async def test_server_started_on_a_full_disk_reads_and_deletes(tmp_path):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import trio
@@ -83,15 +82,23 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
             publisher.publish("orders", message(0), message(1))
             await until_async(lambda: old.counts.messages_received == 2)
             before, leading = old.data.log.next_offset, old.leading
+            nursery, fenced = leading.nursery, []
+
+            def check_fencing(*_):
+                """Runs in the call that applies an operation, before any task can."""
+                if old.model.leader == successor:
+                    fenced.append(leading.ended and nursery.cancel_scope.cancel_called)
+
+            parts[model.leader][Metadata].controller.subscribe(check_fencing)
             # Not a hand-over, which would store them first: the old leader is told that it is none.
             change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
             await controller.propose(ChangeLeaders((change,)))
             await until_async(lambda: old.model.leader == successor)
+            assert fenced[0]
             # Later messages could reach the old leader otherwise, which sends them on out of order.
             await until_async(lambda: new.state is State.LEADING)
-            # The reader of its NATS connection comes round, with what was in the batch.
-            old.data.settings = replace(old.settings, batch_max_time=0)
-            leading.on_messages()
+            # The time of the batch is over.
+            leading._committer.complete_batch()
             assert old.data.log.next_offset == before
             await until_async(lambda: acks.qsize() == 2)
             refused = [ack_of(acks.get().data) for _ in range(2)]

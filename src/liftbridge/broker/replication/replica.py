@@ -32,9 +32,6 @@ class Role(Protocol):
     def acks_wait(self) -> bool:
         """Whether messages wait for an ack."""
 
-    def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Start a task that is cancelled with the role."""
-
     def advanced(self) -> None:
         """More may be committed, or more acks may be sent."""
 
