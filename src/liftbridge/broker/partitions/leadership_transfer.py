@@ -37,7 +37,7 @@ import trio
 
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.replication.held_messages import HeldMessages
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
@@ -201,7 +201,7 @@ class LeadershipTransfer:
                 for leading in held:
                     leading.resume()
 
-    def _hold(self, key: PartitionKey) -> Leading | None:
+    def _hold(self, key: PartitionKey) -> LeaderRole | None:
         """Hold new messages of a partition. Returns its role, or None if it cannot hold any."""
         partition = self._streams.replica(key)
         leading = None if partition is None else partition.leading

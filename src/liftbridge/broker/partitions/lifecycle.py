@@ -30,7 +30,7 @@ from liftbridge.broker.partitions.backoff import Backoff
 from liftbridge.broker.partitions.cleaner import Cleaner
 from liftbridge.broker.partitions.eraser import Eraser
 from liftbridge.broker.partitions.following import FollowerRole
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.offline import OfflineRole
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.replica_log import Services
@@ -124,7 +124,7 @@ class ReplicaLifecycle:
             return
         async with trio.open_nursery() as role.nursery:
             try:
-                if isinstance(role, Leading):
+                if isinstance(role, LeaderRole):
                     await self._take_over(partition, role)
                     await self._lead(partition, role)
                 else:
@@ -132,7 +132,7 @@ class ReplicaLifecycle:
             finally:
                 role.cancel()
 
-    async def _take_over(self, partition: Partition, role: Leading) -> None:
+    async def _take_over(self, partition: Partition, role: LeaderRole) -> None:
         """Subscribe at NATS, and store the messages that earlier leaders have held (`held_messages.py`)."""
         role.commit_stored()
         key, held = key_of(partition), b""
@@ -151,7 +151,7 @@ class ReplicaLifecycle:
             else:
                 role.store_held(held)
 
-    async def _lead(self, partition: Partition, role: Leading) -> None:
+    async def _lead(self, partition: Partition, role: LeaderRole) -> None:
         """Sleep while the role stores messages. Only a failed write and idleness need this task."""
         if role.ended:
             return
@@ -176,16 +176,13 @@ class ReplicaLifecycle:
 
     async def _follow(self, partition: Partition, role: FollowerRole) -> None:
         """Sleep while the role copies the log of whichever other broker leads."""
+        role.follow()
+        self._set_ready(partition)
         try:
-            role.follow()
-            self._set_ready(partition)
             while role.nursery is not None:
                 await partition.sleep()
         finally:
-            role.end()
-            if role.fetcher is not None and not role.fetcher.is_idle:
-                with trio.CancelScope(shield=True):
-                    await role.fetcher.idle()
+            role.end()  # without its nursery, it could not truncate the log
 
     def _set_ready(self, partition: Partition) -> None:
         """Let publishers, subscribers and maintenance use a replica whose role has begun."""

@@ -42,7 +42,7 @@ from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem, metadata_problem
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.following import FollowerRole
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.offline import OfflineRole
 from liftbridge.broker.partitions.problems import Problems
 from liftbridge.broker.partitions.replica_log import ReplicaLog, Services
@@ -186,10 +186,10 @@ class Partition:
         return self.data.counts
 
     @property
-    def leading(self) -> Leading | None:
+    def leading(self) -> LeaderRole | None:
         """The role of a replica that stores messages. None if it stores none."""
         role = self.data.role
-        return role if isinstance(role, Leading) else None
+        return role if isinstance(role, LeaderRole) else None
 
     @property
     def offline(self) -> OfflineRole | None:
@@ -384,7 +384,7 @@ class Partition:
             previous.end()
         self.waiters.wake()
 
-    def begin_role(self) -> Leading | FollowerRole | None:
+    def begin_role(self) -> LeaderRole | FollowerRole | None:
         """Create the role that the metadata assigns. Returns None if the replica is closing or offline."""
         if self.closing or self.offline is not None:
             return None
@@ -393,7 +393,7 @@ class Partition:
             self.transition(Event.FOLLOWS, follower)
             return follower
         try:
-            leader = Leading(self.data)
+            leader = LeaderRole(self.data)
         except (OSError, LogError, ValueError) as error:
             self._fail_to_lead(error)
             return None
@@ -545,7 +545,7 @@ class Partition:
             role_changes.info("%s stopped leading at offset %d", self, self.data.log.next_offset)
         self.transition(Event.DEPOSED, Role())
 
-    def _stop_leading(self, leading: Leading) -> None:
+    def _stop_leading(self, leading: LeaderRole) -> None:
         """Store no more messages, and hold those that arrive from here on for a successor."""
         own, model = self._broker, self.model
         has_successor = self._state is not State.PAUSED and model.leader not in ("", own)

@@ -2,14 +2,15 @@
 
 | role | what it owns |
 |---|---|
-| `Leading` (`leading.py`) | the NATS subscription, the batch and the acks that wait, and the followers |
+| `LeaderRole` (`leading.py`) | the NATS subscription, the batch and the acks that wait, and the followers |
 | `FollowerRole` (`following.py`) | the fetches from the leader |
 | `OfflineRole` (`offline.py`) | the problem of the log, and the subscription that refuses messages |
 | `Role` itself | nothing but refusals: the log is being opened or closed, or the next role is about to begin
 |
 
-A replica stores messages while its role is `Leading`, and only then. `Partition.leading` returns that role,
-or None. In a paused partition with several replicas, it has no NATS subscription, and so gets no messages.
+A replica stores messages while its role is `LeaderRole`, and only then. `Partition.leading` returns that
+role, or None. In a paused partition with several replicas, it has no NATS subscription, and so gets no
+messages.
 
 Invariants:
 - A partition has one role at a time, and only `Partition.transition` replaces it. What the last one owned
