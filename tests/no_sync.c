@@ -14,3 +14,9 @@ static int sync_unless_disabled(long call, int fd) {
 int fsync(int fd) { return sync_unless_disabled(SYS_fsync, fd); }
 
 int fdatasync(int fd) { return sync_unless_disabled(SYS_fdatasync, fd); }
+
+int syncfs(int fd) { return sync_unless_disabled(SYS_syncfs, fd); }
+
+int sync_file_range(int fd, off64_t at, off64_t size, unsigned flags) {
+    return getenv("TEST_NO_SYNC") ? 0 : (int) syscall(SYS_sync_file_range, fd, at, size, flags);
+}

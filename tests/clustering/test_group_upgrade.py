@@ -1,7 +1,7 @@
 """Consumer groups during a rolling upgrade: servers and members of a released version beside those of today.
 
 - Every message is handled, and none again once its position was stored.
-- A member that was killed gets its place back under its own name, in each state of the cluster.
+- A member that was killed gets its place back under its own name, also in a mixed cluster.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import released
 from calls import TIMEOUT, create, publish_many
 from group_members import Handled, Member
 from operating import Operator
+from rounds import soak
 from servers import Servers, described, until
 
 from liftbridge.proto import api_pb2
@@ -110,6 +111,7 @@ class Work:
             assert following == self._settled[-1][1][partition] + 1
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_groups_continue_through_a_rolling_upgrade(tmp_path):
     before = released.environment()
@@ -128,9 +130,11 @@ def test_groups_continue_through_a_rolling_upgrade(tmp_path):
             server.start()
             until(lambda: len(described(servers.any_api(), STREAM).isr) == 3)
             work.settle()
-            new = work.restart(new, {})
-            old = work.restart(old, before)
-            work.settle()
+            # Each restart waits for the timeout of a member. A short run has them in a mixed cluster only.
+            if server in soak([servers[1]], servers.all):
+                new = work.restart(new, {})
+                old = work.restart(old, before)
+                work.settle()
         # After the upgrade, a member takes its place again at the first attempt.
         Operator(servers[0]).FinishUpgrade()
         new.kill()

@@ -8,7 +8,7 @@ import shutil
 import pytest
 from calls import TIMEOUT, create, publish, publish_many
 from harness import Server
-from servers import Servers, described, until, values
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.proto import api_pb2
 
@@ -26,7 +26,7 @@ def cut_log(server: Server, *, unnoticed: bool) -> None:
 @pytest.mark.parametrize("unnoticed", [True, False])
 def test_complete_replica_leads_after_a_common_start(tmp_path, unnoticed):
     """The damaged server ran last, so the metadata lists only that one as in sync."""
-    with Servers(tmp_path, 3) as servers:
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
         create(servers.any_api(), "orders", replicationFactor=3)
         publish_many(servers.any_api(), "orders", VALUES, ackPolicy=api_pb2.ALL)
         damaged = servers.leader_of("orders")

@@ -102,15 +102,17 @@ def test_unclean_election_stops_only_the_mirrors_that_have_lost_messages(three, 
             wait_copied(target, name, 3)
         here.PauseStream(api_pb2.PauseStreamRequest(name="behind"))
         three[0].kill()
-        until(lambda: list(described(api, "orders").isr) == ["s1"])
-        publish_many(api, "orders", [b"lost"] * 2, ackPolicy=api_pb2.ALL)
+        # Only the new leader knows when it receives messages. Others may publish before that.
+        successor = three[1].api()
+        until(lambda: list(described(successor, "orders").isr) == ["s1"])
+        publish_many(successor, "orders", [b"lost"] * 2, ackPolicy=api_pb2.ALL)
         wait_copied(target, "ahead", 5)
         three[1].kill()
         three[0].start()
         until(lambda: Operator(three[2]).Status().offline)
         Operator(three[2]).ElectLeaders(stream="orders", unclean=True)
         until(lambda: "3 to 4 in an unclean election" in problem(target, "ahead", "mirror_diverged").reason)
-        publish_many(api, "orders", [b"after"] * 4, ackPolicy=api_pb2.ALL)
+        publish_many(three[0].api(), "orders", [b"after"] * 4, ackPolicy=api_pb2.ALL)
         (promoted,) = Operator(target).PromoteMirror(stream="behind", catch_up_ms=30_000).partitions
         assert promoted.last_offset == 6
         assert content(here, "behind") == content(three[0].api(), "orders")

@@ -38,7 +38,9 @@ def chromium() -> Iterator[Any]:
 
     with sync_playwright() as playwright:
         # The sandbox needs rights that containers lack, and the only page is ours.
-        running = playwright.chromium.launch(executable_path=_program(), args=["--no-sandbox"])
+        # A renderer for each tab, and an emulated GPU, would cost more than the tests.
+        flags = ["--no-sandbox", "--process-per-site", "--disable-gpu", "--disable-software-rasterizer"]
+        running = playwright.chromium.launch(executable_path=_program(), args=flags)
         try:
             yield running
         finally:

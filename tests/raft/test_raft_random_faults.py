@@ -18,6 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from one_node import leading, node, store
 from raft_nodes import SMALL, Cluster
+from rounds import soak
 from test_raft_codec import MESSAGES
 
 from liftbridge.raft import InvariantError
@@ -186,9 +187,8 @@ class Chance:
             self.cluster.after(name)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 40))]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(soak(12, 40)))
 def test_cluster_keeps_properties_and_recovers_after_random_faults(seed):
     Chance(seed).run()
 
