@@ -22,6 +22,7 @@ FROM = {
     "nginx": "apt install nginx",
     "haproxy": "apt install haproxy",
     "go": "apt install golang",
+    "node": "apt install nodejs",
     "npm": "apt install npm",
     "grpcurl": "conda install -c conda-forge grpcurl",
     "ip": "apt install iproute2",
