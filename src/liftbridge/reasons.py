@@ -6,7 +6,7 @@ every negative ack in its field `reasonCode`. An error without a more specific r
 code.
 
 The original server and releases up to 0.3.0 send only a code and a text, and so do errors that one server
-relays from another. `reason_in_text` serves those. No other code may interpret the text of an error.
+relays from another. `reason_in_text` serves those. No other code classifies an error by its text.
 
 Invariants: a reason is never renamed or given another meaning. Servers keep sending the phrases in the table,
 because released clients match them. Names and other input of users cannot affect the result.

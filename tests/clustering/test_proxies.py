@@ -3,7 +3,6 @@ defaults."""
 
 import contextlib
 import itertools
-import logging
 import re
 
 import grpc
@@ -20,7 +19,7 @@ from liftbridge.client.sync import connect
 from liftbridge.proto import api_pb2
 
 LINE = b"x" * 10_000
-COUNT = 300  # three times nginx's default limit for a call
+COUNT = 400  # nearly four times nginx's default limit for a call
 BACKLOG = 1000  # more than the windows of a subscription
 
 
@@ -114,7 +113,9 @@ def test_nginx_with_tls_and_a_token(tmp_path):
 def test_size_limit_of_nginx_is_overcome_or_named(servers, proxy, tmp_path):
     address = proxy(with_defaults(NGINX))
     acked, unacked = create(servers.any_api()), create(servers.any_api())
-    assert publish_lines(address, acked).status == 0
+    done = publish_lines(address, acked)
+    assert done.status == 0
+    assert "client_max_body_size" in done.err
     assert stored(servers, acked) == COUNT
 
     done = publish_lines(address, unacked, "--ack", "none")
@@ -149,8 +150,7 @@ def test_calls_continue_after_the_idle_timeout_of_nginx(servers, proxy, tmp_path
         until(lambda: unacked.maybe_lost == 1 and re.search("timed out.*Subscribe", log.read_text()))
         acked.send(b"third").result()
         assert next(messages).value == b"third"
-    (warning,) = [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
-    assert "may be lost" in warning
+    (warning,) = [message for message in caplog.messages if "may be lost" in message]
     assert "grpc_read_timeout" in warning
 
 

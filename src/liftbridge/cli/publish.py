@@ -356,9 +356,9 @@ class Outcome:
         if self.wrong_input is not None:
             raise CommandError(f"{self.wrong_input} ({self._counts()})", self.wrong_input.status)
         if self.maybe_lost:
+            text = f"up to {self.maybe_lost} of {self.unsettled} messages are lost"
             raise CommandError(
-                f"up to {self.maybe_lost} of {self.unsettled} messages are lost; with --ack leader, "
-                "messages are sent again until they are stored"
+                f"{text}; --ack leader retries after a broken call, and names each refused message"
             )
         if self.repeated and not self.single:
             self.output.note(

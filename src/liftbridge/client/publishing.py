@@ -79,6 +79,7 @@ _LONGEST_PAUSE = 1.0  # before refused messages are sent again
 _TRUSTED_BYTES = 1 << 20  # servers take requests of 4 MiB unless they are configured otherwise
 _MOST_NUMBERED = 50_000  # messages in flight; servers remember where the last 65,536 of a producer are
 _NUMBERS_POLL_INTERVAL = 1.0
+_SUSPICIOUS_BREAKS = 3  # calls; a proxy that cuts them loses nothing, but makes the publisher very slow
 _Code = api_pb2.PublishAsyncError
 _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.BAD_REQUEST: (PublishError, StatusCode.INVALID_ARGUMENT),
@@ -158,6 +159,7 @@ class Publisher:
         self._held = 0  # messages in the queues
         self._moving: set[int] = set()  # partitions whose queues have stopped to change servers
         self._leaders = LeaderCalls(self._queues, self._receive, self._leave)
+        self._broken_calls = 0  # behind a proxy
         self._closed = False
         self._open = False  # a call is open
         self._ending = False  # it is to be ended in order
@@ -381,6 +383,12 @@ class Publisher:
                 self._leaders.begin(tasks)
                 for work in (self._send, self._receive, partial(self._watch, connection), self._repeat):
                     tasks.start_soon(protected(self._until_lost), work, call, lost, tasks.cancel_scope)
+        if connection.maybe_proxied and self._policy is not AckPolicy.NONE:
+            self._broken_calls += 1
+            if self._broken_calls == _SUSPICIOUS_BREAKS:
+                logger.warning(
+                    "publisher of stream %r: its calls keep breaking: %s", self._stream, lost[0].message
+                )
         raise lost[0]
 
     async def _until_lost(
