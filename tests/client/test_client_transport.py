@@ -35,7 +35,7 @@ async def connected(tls=False):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(in_thread, peer.do_handshake)
                 await transport.start_tls(client, "127.0.0.1")
-                transport.write_now(b"")
+                transport.socket.sendall(transport._outgoing.read())  # as the first write does
         yield transport, peer
 
 
@@ -171,22 +171,8 @@ def test_silent_and_refusing_addresses_of_a_host_are_passed_over(backend, monkey
 
 
 @both_backends
-def test_burst_is_left_to_the_writer_task(backend, monkeypatch):
-    monkeypatch.setattr(transports, "_BURST_SECONDS", 3600.0)
-
-    async def scenario():
-        async with connected() as (transport, peer):
-            transport.write_now(b"ab")
-            transport.write_now(b"cde")
-            assert (peer.recv(10), transport.unsent) == (b"ab", 3)
-
-    run(backend, scenario)
-
-
-@both_backends
 @with_and_without_tls
-def test_writes_keep_their_order_when_the_socket_is_full(backend, tls, monkeypatch):
-    monkeypatch.setattr(transports, "_BURST_SECONDS", 0.0)
+def test_writes_keep_their_order_when_the_socket_is_full(backend, tls):
     pieces = [bytes([number]) * 100_001 for number in range(200)]
 
     def read_all(peer):
@@ -205,30 +191,9 @@ def test_writes_keep_their_order_when_the_socket_is_full(backend, tls, monkeypat
                 for number, piece in enumerate(pieces):
                     if number == 150:
                         reading.start_soon(in_thread, read_all, peer)
-                    connection.write_now(piece)
+                    connection.write(piece)
                     await anyio.sleep(0)
                 await connection.flushed()
             connection.close("done")
-
-    run(backend, scenario)
-
-
-@both_backends
-def test_interrupted_write_ends_the_connection(backend, monkeypatch):
-    """A signal handler raises after the system call, and nobody knows how much the socket has taken."""
-
-    def interrupted(self, data):
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(SocketTransport, "write_now", interrupted)
-
-    async def scenario():
-        async with connected() as (transport, _):
-            connection = Connection(transport, "peer:1", "http", lc.Options())
-            with pytest.raises(KeyboardInterrupt):
-                await connection.unary("Publish", b"first", 10)
-            with pytest.raises(lc.UnavailableError, match="interrupted") as error:
-                await connection.unary("Publish", b"second", 10)
-            assert not error.value.may_have_run
 
     run(backend, scenario)

@@ -84,7 +84,6 @@ class Call:
         "_finished",
         "_inbound",
         "_needed",
-        "_room",
         "_window_owed",
         "id",
         "is_idle",
@@ -119,7 +118,6 @@ class Call:
         """Says that the call expects nothing now, so that a silent server needs no PING."""
         self._arrived: anyio.Event | None = None
         self._needed = 0  # bytes that `receive` waits for, 0 while it does not
-        self._room: anyio.Event | None = None
         self._finished = False
         self._error: RpcError | None = None
 
@@ -185,16 +183,7 @@ class Call:
                 self.send_window -= count
                 connection.send_window -= count
                 return count
-            self._room = anyio.Event()
-            connection.waiting.add(self)
-            await self._room.wait()
-
-    def wake_sender(self) -> None:
-        """There may be room again."""
-        if self._room is not None:
-            self._room.set()
-            self._room = None
-            self._connection.waiting.discard(self)
+            await connection.sending.wait()
 
     # Receiving.
 
@@ -237,7 +226,6 @@ class Call:
         self.trailing = trailing or {}
         self._connection.forget(self)
         self._wake()
-        self.wake_sender()
 
     async def receive(self) -> list[bytes]:
         """Return messages that have arrived, at least one; an empty list when the call has ended with OK.
@@ -260,27 +248,25 @@ class Call:
                 if self._inbound:
                     raise from_status(StatusCode.INTERNAL, "the response ends in the middle of a message")
                 return []
-            self._give_back_ahead()
-            self._needed, self._arrived = needed, anyio.Event()
-            try:
-                await self._arrived.wait()
-            finally:
-                self._needed, self._arrived = 0, None
+            await self._wait_for(needed)
 
     async def receive_bytes(self, least: int = 1) -> bytearray:
         """As `receive`, for C code that finds the messages: all bytes, when there are `least` or the end."""
         while len(self._inbound) < least and not self._finished:
-            self._give_back_ahead()
-            self._needed, self._arrived = least, anyio.Event()
-            try:
-                await self._arrived.wait()
-            finally:
-                self._needed, self._arrived = 0, None
+            await self._wait_for(least)
         if not self._inbound and self._error is not None:
             raise self._error
         received, self._inbound = self._inbound, bytearray()
         self._consume(len(received))
         return received
+
+    async def _wait_for(self, size: int) -> None:
+        self._give_back_ahead()
+        self._needed, self._arrived = size, anyio.Event()
+        try:
+            await self._arrived.wait()
+        finally:
+            self._needed, self._arrived = 0, None
 
     def _whole_messages(self) -> tuple[list[bytes], int, int]:
         """The next whole messages, the bytes they take, and how many bytes have to be there for the one after
@@ -361,10 +347,10 @@ class Connection:
         """It takes no new calls."""
         self.maybe_proxied = False
         """The peer lacks the HTTP/2 setting of our servers: it is a proxy, the original server or 0.1.0."""
-        self.waiting: set[Call] = set()
-        """Calls that wait for room to send."""
+        self.sending = Wakeup()
+        """Wakes tasks that wait to send: bytes have left, a window has grown, or a call has ended."""
         self._tls_failed = False
-        self.transport = transport
+        self._transport = transport
         self._now = current_clock()
         head = {":method": "POST", ":scheme": scheme, ":authority": address}
         self._head = b"".join(http2.literal(name, value) for name, value in head.items())
@@ -382,10 +368,8 @@ class Connection:
         self._block: bytearray | None = None  # while CONTINUATION frames are due
         self._block_call = 0
         self._block_flags = 0
-        self._heads: dict[int, dict[str, str]] = {}  # response headers of open calls
         self._window_owed = 0
         self._written = 0
-        self._sent = Wakeup()
         self._settled = anyio.Event()
         self._has_settings = False
         self._slot = Wakeup()
@@ -417,7 +401,7 @@ class Connection:
                     tasks.start_soon(protected(self._keep_alive))
         finally:
             self.close("the client was closed")
-            self.transport.close()
+            self._transport.close()
 
     async def ready(self) -> None:
         """Wait for the settings, which only a server sends. Raises UnavailableError if it ends before."""
@@ -448,7 +432,7 @@ class Connection:
             call.end(UnavailableError(StatusCode.UNAVAILABLE, self.lost, may_have_run=True))
         self._settled.set()
         self._slot.wake()
-        self._sent.wake()
+        self.sending.wake()
         self._scope.cancel()
 
     def is_silent_since(self, time: float) -> bool:
@@ -469,7 +453,7 @@ class Connection:
     async def _transfer(self) -> None:
         reason = "the server has closed it"
         try:
-            await self.transport.run(self._take, self._on_sent)
+            await self._transport.run(self._take, self.sending.wake)
         except OSError as error:
             reason = words(error)
             self._tls_failed = is_tls(error)
@@ -565,45 +549,18 @@ class Connection:
             if len(self._calls) < self._max_calls:
                 break
             await self._slot.wait()
-        block = self._header_block(method, timeout, token)
+        block = self._head + method_headers(method, timeout) + self._metadata  # pseudo-headers come first
+        if token:
+            block += http2.literal(HEADER, f"Bearer {token}")
         block += b"".join(http2.literal(name, value) for name, value in metadata.items())
         call_id, self._next_id = self._next_id, self._next_id + 2
         self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
-        return self._add_call(call_id, method, token, token_is_new)
-
-    def _header_block(self, method: str, timeout: float | None, token: str) -> bytes:
-        block = self._head + method_headers(method, timeout) + self._metadata  # pseudo-headers come first
-        return block + http2.literal(HEADER, f"Bearer {token}") if token else block
-
-    def _add_call(self, call_id: int, method: str, token: str, token_is_new: bool) -> Call:
         call = Call(self, call_id, method, self._peer_window)
         call.token, call.token_is_new = token, token_is_new
         self._calls[call.id] = call
         if method in _LASTING:
             self._lasting.add(call.id)
         return call
-
-    def _ask_at_once(self, method: str, request: bytes, timeout: float) -> Call | None:
-        """Open a call and send its only request in one write. None if something has to be waited for."""
-        size, call_id = PREFIX_SIZE + len(request), self._next_id
-        token = ("", True) if self._credentials is None else self._credentials.at_hand()
-        if (
-            token is None
-            or self.lost is not None
-            or self.draining
-            or call_id >= _LAST_ID
-            or len(self._calls) >= self._max_calls
-            or size > min(self._peer_frame_size, self._peer_window, self.send_room())
-        ):
-            return None
-        block = self._header_block(method, timeout, token[0])
-        self._next_id += 2  # first, so that no other call gets its answer after Ctrl-C
-        self.send_window -= size
-        self.write_now(
-            http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block)
-            + http2.frame(http2.DATA, http2.END_STREAM, call_id, message_frame(request))
-        )
-        return self._add_call(call_id, method, *token)
 
     async def unary(
         self,
@@ -627,10 +584,9 @@ class Connection:
             RpcError: as `from_status` makes it.
         """
         told = timeout - margin
-        call = None if metadata else self._ask_at_once(method, request, told)  # the timer is set afterwards
         with anyio.move_on_after(timeout):
             try:
-                return await (self._ask(method, request, told, metadata) if call is None else _answer(call))
+                return await self._ask(method, request, told, metadata)
             except TokenRefusedError:
                 return await self._ask(method, request, told, metadata)
         text = f"{method}: no answer from {self.address} in {timeout:g} s"
@@ -644,13 +600,18 @@ class Connection:
     async def _ask(self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str]) -> bytes:
         with await self.call(method, timeout, metadata) as call:
             await call.send(message_frame(request), last=True)
-            return await _answer(call)
+            messages: list[bytes] = []
+            while more := await call.receive():
+                messages += more
+        if len(messages) != 1:
+            raise from_status(StatusCode.INTERNAL, f"{method} was answered {len(messages)} times")
+        return messages[0]
 
     def forget(self, call: Call) -> None:
         """The call has ended."""
         self._calls.pop(call.id, None)
         self._lasting.discard(call.id)
-        self._heads.pop(call.id, None)
+        self.sending.wake()
         self._slot.wake()
         if self.draining and not self._calls:
             self.close("the server has ended it")
@@ -664,43 +625,25 @@ class Connection:
     def write(self, frames: bytes) -> None:
         """Send complete frames soon."""
         self._written += len(frames)
-        self.transport.write(frames)
-
-    def write_now(self, frames: bytes) -> None:
-        """As `write`, for frames that somebody waits for."""
-        self._written += len(frames)
-        try:
-            self.transport.write_now(frames)
-        except BaseException:  # from a signal handler, such as Ctrl-C; the socket may have a part of a frame
-            self.close("a write was interrupted")
-            raise
+        self._transport.write(frames)
 
     def write_data(self, call_id: int, data: memoryview, *, last: bool) -> None:
         """Append DATA frames; the caller has reserved the room."""
         size, step = len(data), self._peer_frame_size
-        write = self.write_now if size <= step else self.write
         for position in range(0, size or 1, step):  # the end may come without data
             end = min(position + step, size)
             flags = http2.END_STREAM if last and end == size else 0
-            write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
+            self.write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
 
     def send_room(self) -> int:
         """How many bytes of DATA may be written now: the lesser of window and buffer."""
-        return min(self.send_window, self.options.write_buffer - self.transport.unsent)
+        return min(self.send_window, self.options.write_buffer - self._transport.unsent)
 
     async def flushed(self) -> None:
         """Wait until the socket has what was written so far, or the connection is lost."""
         wanted = self._written
-        while self._written - self.transport.unsent < wanted and self.lost is None:
-            await self._sent.wait()
-
-    def _on_sent(self) -> None:
-        self._sent.wake()
-        self._wake_senders()
-
-    def _wake_senders(self) -> None:
-        for call in tuple(self.waiting):
-            call.wake_sender()
+        while self._written - self._transport.unsent < wanted and self.lost is None:
+            await self.sending.wait()
 
     # Frames.
 
@@ -751,15 +694,15 @@ class Connection:
             self.reset(call)
             self._end(call, headers)
         else:
-            self._heads[call.id] = call.leading = headers
+            call.leading = headers
 
     def _end(self, call: Call, trailers: dict[str, str]) -> None:
         """The server has ended a call; its trailers tell how."""
-        head = self._heads.get(call.id, trailers)
+        head = dict(call.leading) or trailers
         error = status_error(head, trailers, streaming=call.method in _LASTING)
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
             self._credentials.note_refusal(call.token)
-            if not call.token_is_new or call.id in self._heads:  # it was valid when the call began
+            if not call.token_is_new or call.leading:  # it was valid when the call began
                 error = TokenRefusedError(StatusCode.UNAVAILABLE, error.message)
         call.end(error, trailers)
 
@@ -772,7 +715,7 @@ class Connection:
                 call.end(reset_error(self.address, name))
                 return
             status = _STATUS_OF_RESET.get(code, StatusCode.INTERNAL)
-            refused = code == ErrorCode.REFUSED_STREAM and call.id not in self._heads
+            refused = code == ErrorCode.REFUSED_STREAM and not call.leading
             text = f"the server at {self.address} has reset the call ({name})"
             call.end(from_status(status, text, may_have_run=not refused))
 
@@ -800,7 +743,7 @@ class Connection:
                 self._peer_window = value
         self.write(http2.SETTINGS_ACK)
         self._slot.wake()
-        self._wake_senders()
+        self.sending.wake()
 
     def _on_push_promise(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a push, which was declined")
@@ -829,21 +772,9 @@ class Connection:
         increment = http2.parse_uint32(payload, "WINDOW_UPDATE") & http2.MAX_WINDOW
         if not call_id:
             self.send_window += increment
-            self._wake_senders()
         elif (call := self._calls.get(call_id)) is not None:
             call.send_window += increment
-            call.wake_sender()
-
-
-async def _answer(call: Call) -> bytes:
-    """Return the only response of a call, and leave the call."""
-    with call:
-        messages: list[bytes] = []
-        while more := await call.receive():
-            messages += more
-    if len(messages) != 1:
-        raise from_status(StatusCode.INTERNAL, f"{call.method} was answered {len(messages)} times")
-    return messages[0]
+        self.sending.wake()
 
 
 async def open_connection(

@@ -62,7 +62,7 @@ class Credentials:
         """Credentials for an event loop in another thread, where the function may not be called."""
         return Credentials(self._source if isinstance(self._source, (str, Path)) else self._token)
 
-    def at_hand(self) -> tuple[str, bool] | None:
+    def _at_hand(self) -> tuple[str, bool] | None:
         """As `current`, but None if the function has to be called."""
         if isinstance(self._source, str):
             return self._token, True
@@ -76,7 +76,7 @@ class Credentials:
 
         Raises UnauthenticatedError when the function gives none.
         """
-        if (token := self.at_hand()) is not None:
+        if (token := self._at_hand()) is not None:
             return token
         assert callable(self._source)
         async with self._turn:

@@ -20,7 +20,6 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
-from time import perf_counter
 from typing import Protocol
 
 import anyio
@@ -33,8 +32,6 @@ from liftbridge.client.wakeups import Wakeup
 _SMALL_READ = 64 * 1024
 _LARGE_READ = 256 * 1024
 _TLS_RECORD = 16 * 1024
-# A write that follows another so soon is left to the writer task, which sends many with one system call.
-_BURST_SECONDS = 0.0001
 _NEXT_ADDRESS_DELAY = 0.25  # as RFC 8305 recommends
 
 
@@ -47,9 +44,6 @@ class Transport(Protocol):
 
     def write(self, data: bytes) -> None:
         """Send bytes soon. It never blocks, and `run` reports its errors."""
-
-    def write_now(self, data: bytes) -> None:
-        """As `write`, for bytes that somebody waits for."""
 
     async def run(self, take: Callable[[bytes], None], on_sent: Callable[[], None]) -> None:
         """Pass what arrives to `take`, and call `on_sent` when `unsent` has fallen; both may run outside of a
@@ -66,13 +60,9 @@ class SocketTransport:
         self.socket = connected
         self.tls: ssl.SSLObject | None = None
         self.unsent = 0
-        self.watch = call_when_readable
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._queued: list[bytes] = []
-        self._sending: bytes | memoryview = b""  # encrypted already
-        self._sending_size = 0  # its share of `unsent`
-        self._has_unsent = Wakeup()
-        self._burst_end = 0.0
+        self._has_queued = Wakeup()
         self._read_size = _SMALL_READ
         self._ended = anyio.Event()
         self._failure: BaseException | None = None
@@ -83,7 +73,7 @@ class SocketTransport:
         while True:
             with suppress(ssl.SSLWantReadError):
                 return self.tls.do_handshake()
-            await self._drain()
+            await self._send(self._outgoing.read())
             await anyio.wait_readable(self.socket)
             with suppress(BlockingIOError):
                 if not self._incoming.write(self.socket.recv(_SMALL_READ)):
@@ -95,7 +85,7 @@ class SocketTransport:
         if self._incoming.pending:  # it came with the handshake
             self._decrypt()
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(protected(self.watch), self.socket, self._read)
+            tasks.start_soon(protected(call_when_readable), self.socket, self._read)
             tasks.start_soon(protected(self._write), on_sent)
             await self._ended.wait()
             tasks.cancel_scope.cancel()
@@ -149,48 +139,33 @@ class SocketTransport:
         """See `Transport`."""
         self._queued.append(data)
         self.unsent += len(data)
-        self._has_unsent.wake()
+        self._has_queued.wake()
 
-    def write_now(self, data: bytes) -> None:
-        """See `Transport`."""
-        if self.unsent or perf_counter() < self._burst_end:
-            self.write(data)
-            return
-        self._queued.append(data)
-        self.unsent = len(data)
-        try:
-            self._send()
-        except OSError:  # the socket is full or broken, and the writer task handles both
-            self._has_unsent.wake()
-        self._burst_end = perf_counter() + _BURST_SECONDS
+    def _encrypted(self, data: bytes) -> bytes:
+        if self.tls is None:
+            return data
+        position = 0
+        while position < len(data):
+            position += self.tls.write(memoryview(data)[position:])
+        return self._outgoing.read()
 
-    def _send(self) -> None:
-        """Send the rest of the current batch, or else all that is queued. Raises OSError."""
-        if not self._sending:
-            data = b"".join(self._queued)
-            if self.tls is not None:
-                position = 0
-                while position < len(data):
-                    position += self.tls.write(memoryview(data)[position:])
-            self._sending = data if self.tls is None else self._outgoing.read()
-            self._sending_size, self._queued = len(data), []
-        while (count := self.socket.send(self._sending)) < len(self._sending):
-            self._sending = memoryview(self._sending)[count:]
-        self._sending = b""
-        self.unsent -= self._sending_size
-
-    async def _drain(self) -> None:
-        while True:
-            with suppress(BlockingIOError):
-                return self._send()
-            await anyio.wait_writable(self.socket)
+    async def _send(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            try:
+                rest = rest[self.socket.send(rest) :]
+            except BlockingIOError:
+                await anyio.wait_writable(self.socket)
 
     async def _write(self, on_sent: Callable[[], None]) -> None:
+        """Send all that tasks have written since the last time with one system call."""
         try:
             while True:
-                while not self.unsent:
-                    await self._has_unsent.wait()
-                await self._drain()
+                while not self._queued:
+                    await self._has_queued.wait()
+                data, self._queued = b"".join(self._queued), []
+                await self._send(self._encrypted(data))
+                self.unsent -= len(data)
                 on_sent()
         except OSError as error:
             self._read()  # the server may have said why, as it does when it refuses a certificate
