@@ -23,6 +23,7 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.parts import Parts
 from liftbridge.client import Client, connect
+from liftbridge.metadata.operations import PauseStream, ResumeStream
 from liftbridge.metadata.replica_operations import ChangeLeaders, LeaderChange
 from liftbridge.proto import api_pb2
 
@@ -112,3 +113,25 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
         assert stored(old) == stored(new)
         async with client.subscribe("orders", start="earliest", stop=2) as messages:
             assert [each.value async for each in messages] == [b"2", b"3", b"4"]
+
+
+async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pause(tmp_path, monkeypatch):
+    async with two(tmp_path) as (client, _, parts):
+        await client.create_stream("orders", "orders", replication_factor=2)
+        state = parts["a"][Metadata].controller.state
+        stream_id, model = state.streams["orders"].stream_id, state.partition("orders", 0)
+        (successor,) = set(model.replicas) - {model.leader}
+        controller, streams = (
+            parts[model.leader][Metadata].controller,
+            parts[model.leader][Partitions].streams,
+        )
+        leading, received = streams.partition("orders", 0).leading, trio.Event()
+        monkeypatch.setattr(streams, "wait_received", received.wait)
+        await controller.propose(PauseStream("orders", stream_id, (0,), False, 1))
+        await controller.propose(ResumeStream("orders", stream_id, (0,), 2))
+        assert not leading.ended
+        epoch = controller.state.partition("orders", 0).epoch
+        await controller.propose(ChangeLeaders((LeaderChange(stream_id, 0, epoch, successor),)))
+        assert leading.ended
+        received.set()
+        await until_async(lambda: streams.partition("orders", 0).state is State.FOLLOWING)

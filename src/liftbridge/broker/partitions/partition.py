@@ -462,7 +462,7 @@ class Partition:
                 self.transition(Event.PAUSED)
                 self.ready.set()
             if self.elected and not (elected and self._is_epoch_of(model)):
-                self._step_down()
+                self.step_down()
             if elected and not self.elected:
                 self._step_up()
             elif self.leading is not None:
@@ -534,7 +534,7 @@ class Partition:
             if len(self.model.isr) > 1:  # otherwise the next retry does
                 self.withdraw(lost=self.offline.is_lost)
 
-    def _step_down(self) -> None:
+    def step_down(self) -> None:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
         self.elected = False
         if self.leading is None:

@@ -12,13 +12,14 @@ A pause ends a `Partition` object, and a resume creates a new one. So both can b
 open and close: the new object opens when the old one is closed. Between them, paused partitions with several
 replicas are open to replicate, and others while a backup or a mirror reads them (`_adjust_paused`).
 
-A stream with thousands of partitions is created in slices (`time_slices.py`), each from the current metadata.
-`wait_created` waits for the last one.
+A stream with thousands of partitions is created in slices (`time_slices.py`). `wait_created` waits for
+the last one.
 
 Invariants:
 - The tasks that use or delete the directory of a replica run one after another (`_LocalStream.reserve`).
 - A directory has the UUID of the stream, so a new stream never gets the files of an old one with the same
   name.
+- A replica that leads learns of each change in the call that applies it, so it is fenced without delay.
 - All partitions are closed before `run` ends.
 
 Tests: tests/server/test_server_streams.py, tests/clustering/test_cluster.py.
@@ -93,7 +94,9 @@ class _LocalStream:
 
     Attributes:
         in_use: the directories that a task uses, each with the events of the tasks that wait for it.
-        complete: set when all partitions were created.
+        running: the objects whose tasks use them. After a resume, that can still be the paused one.
+        created: the partitions with lower ids were created.
+        complete: set when all were.
         resume_all: a publish to any partition resumes those that are paused, so publishers have to ask.
         subjects: those of partition 0 when the route was made.
     """
@@ -101,6 +104,8 @@ class _LocalStream:
     name: bytes
     partitions: dict[int, Partition] = field(default_factory=dict)
     in_use: dict[int, tuple[trio.Event, ...]] = field(default_factory=dict)
+    running: dict[int, Partition] = field(default_factory=dict)
+    created: int = 0
     complete: trio.Event = field(default_factory=trio.Event)
     deleted: bool = False
     resume_all: bool = False
@@ -263,7 +268,7 @@ class Streams:
                 self._paths.enable(self._state)
                 async for stream in in_slices(self._state.streams.values()):
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
-                        self.changed(current)
+                        self._changed(current)
                 for stream in list(self._state.streams.values()):
                     await self.wait_ready(stream)
                 task_status.started()
@@ -343,7 +348,7 @@ class Streams:
             if outcome.stream_id in self._local:
                 self._deleted(outcome.stream_id, known=True)
         elif isinstance(outcome, Stream):
-            self.changed(outcome)
+            self._changed(outcome)
         elif isinstance(operation, RegisterBroker) and operation.broker == self._broker:
             self.on_restored()  # this broker may lead now
         elif isinstance(outcome, Changed):
@@ -365,7 +370,7 @@ class Streams:
             if self._state.stream_by_id(stream_id) is None and not local.deleted:
                 self._deleted(stream_id, known=stream_id in self._state.deleted_ids)
         for stream in self._state.streams.values():
-            self.changed(stream)
+            self._changed(stream)
 
     def _deleted(self, stream_id: uuid.UUID, *, known: bool) -> None:
         """Close a stream that is not in the metadata. `known` says whether it is known to be deleted. Its
@@ -380,18 +385,24 @@ class Streams:
             partition.mark_deleted()
         self._spawn(partial(self._remove_stream, stream_id, known))
 
-    def changed(self, stream: Stream) -> None:
+    def _changed(self, stream: Stream) -> None:
         """Apply the metadata of a new or changed stream.
 
         Partitions that were paused end their subscriptions now, and release their resources in the
         background. Resumed partitions are created again.
         """
         local = self._local.get(stream.stream_id)
-        settings = partition_settings(self._config, stream)
         if local is None:
             if self._nursery is None:
                 return  # `run` is about to apply all metadata, or the server stops
             local = self._local[stream.stream_id] = _LocalStream(stream.name.encode())
+            if len(stream.partitions) > PARTITIONS_PER_SLICE:
+                self._nursery.start_soon(self._create_in_slices, local, stream.stream_id)
+            else:
+                local.complete.set()
+        if local.complete.is_set():
+            local.created = len(stream.partitions)
+        settings = partition_settings(self._config, stream)
         route, subjects = self.routes.get(local.name), stream.partition_subjects(0)
         is_plain = bool(stream.settings.nats_plain) and stream.mirror is None
         if (
@@ -404,59 +415,40 @@ class Streams:
             local.subjects = subjects
             self._paths.stream_changed(stream)
             # Calls with the old route look it up again. The partitions are marked below.
-            self.routes.put(
-                StreamRoute(
-                    local.name,
-                    stream.subject.encode(),
-                    len(stream.partitions),
-                    settings.check_offsets,
-                    internal=stream.name in RESERVED_NAMES,
-                    plain=plain_route(settings.namespace, stream) if is_plain else None,
-                )
+            route = StreamRoute(
+                local.name,
+                stream.subject.encode(),
+                len(stream.partitions),
+                settings.check_offsets,
+                internal=stream.name in RESERVED_NAMES,
+                plain=plain_route(settings.namespace, stream) if is_plain else None,
             )
-            if self._nursery is not None and len(stream.partitions) > PARTITIONS_PER_SLICE:
-                self._start_creating(local, stream)
-                return
-            local.complete.set()
-        if local.complete.is_set():
-            self._apply_metadata(local, stream, stream.partitions, settings)
+            self.routes.put(route)
+            for model in stream.partitions[local.created :]:
+                route.mark(model.id, readonly=model.readonly, waiting=True)
+        self._apply_metadata(local, stream, stream.partitions[: local.created], settings)
 
     def _partitions_changed(self, stream: Stream, partition_ids: Iterable[int]) -> None:
         """Apply the metadata of some partitions of a stream."""
         local = self._local.get(stream.stream_id)
-        if local is None or not local.complete.is_set():
-            self.changed(stream)
+        if local is None or local.resume_all != stream.resume_all:
+            self._changed(stream)
             return
-        chosen = range(len(stream.partitions)) if local.resume_all != stream.resume_all else partition_ids
-        partitions = [stream.partitions[each] for each in chosen]
+        partitions = [stream.partitions[each] for each in partition_ids if each < local.created]
         self._apply_metadata(local, stream, partitions, partition_settings(self._config, stream))
 
-    def _start_creating(self, local: _LocalStream, stream: Stream) -> None:
-        """Create many partitions in slices. Publishers wait until each is ready."""
-        assert self._nursery is not None, "partitions are created while `run` runs"
-        route = self.routes.get(local.name)
-        assert route is not None, local
-        for model in stream.partitions:
-            route.mark(model.id, readonly=model.readonly, waiting=True)
-        self._nursery.start_soon(self._create_in_slices, local, stream.stream_id)
-
     async def _create_in_slices(self, local: _LocalStream, stream_id: uuid.UUID) -> None:
-        first = 0
-        stream: Stream | None = None
+        """Create many partitions, each from the current metadata. Publishers wait until theirs is ready."""
         try:
             while not local.deleted and (stream := self._state.stream_by_id(stream_id)) is not None:
-                settings = partition_settings(self._config, stream)
-                self._apply_metadata(
-                    local, stream, stream.partitions[first : first + PARTITIONS_PER_SLICE], settings
-                )
-                first += PARTITIONS_PER_SLICE
-                if first >= len(stream.partitions):
+                partitions = stream.partitions[local.created : local.created + PARTITIONS_PER_SLICE]
+                local.created += len(partitions)
+                self._apply_metadata(local, stream, partitions, partition_settings(self._config, stream))
+                if local.created == len(stream.partitions):
                     break
                 await trio.lowlevel.checkpoint()
         finally:
             local.complete.set()
-        if stream is not None and not local.deleted:
-            self.changed(stream)  # the first partitions may have changed meanwhile
 
     def _apply_metadata(
         self,
@@ -488,6 +480,9 @@ class Streams:
                 if not was_paused and partition.state is State.PAUSED:
                     pausing.append(partition)
                 self._adjust_paused(local, partition)
+            running = local.running.get(model.id)
+            if running is not None and running.elected and not local.has(running) and not self._leads(model):
+                running.step_down()  # it was paused and replaced, and still stores earlier messages
             self._mark_route(stream, model)
         if pausing:
             self._spawn(partial(self._pause, pausing))
@@ -543,9 +538,11 @@ class Streams:
         if previous is not None:
             partition.data.keep_committed(previous.data)
         del previous, turn  # this task may run for months
+        local.running[partition.model.id] = partition
         try:
             await self._lifecycle.run(partition)
         finally:
+            del local.running[partition.model.id]
             local.release(partition.model.id)
         if local.has(partition):
             self._adjust_paused(local, partition)
