@@ -40,6 +40,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
+from types import MethodType
 
 import trio
 
@@ -119,7 +120,8 @@ class Cleaner:
         if partition in self._entries:
             return
         entry = self._entries[partition] = _Entry(partition)
-        partition.data.on_segment_full = partial(self._on_segment_full, partition)
+        # A partial would take twice as much memory in each replica.
+        partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
         self._schedule(entry, random.random() * _interval(partition))  # noqa: S311  # spreads load, no secret
 
     def _on_segment_full(self, partition: Partition) -> None:

@@ -20,6 +20,7 @@ import logging
 import os
 import time
 from functools import partial
+from math import inf
 
 import trio
 
@@ -169,8 +170,11 @@ class ReplicaLifecycle:
                 with self._backoff.delay(partition, problem.cause):
                     await trio.sleep_forever()
                 await self._backoff.retry(partition, role.try_to_write)
-            elif (seconds := seconds_until_idle(partition)) > 0:
-                await partition.sleep(seconds)
+            elif (seconds := seconds_until_idle(partition)) == inf:
+                await partition.sleep()
+            elif seconds > 0:
+                with trio.move_on_after(seconds):
+                    await partition.sleep()
             else:
                 await self._autopause.request(partition)
 

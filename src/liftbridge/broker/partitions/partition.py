@@ -29,9 +29,7 @@ Tests: tests/broker/test_partition_health.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from math import inf
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import trio
@@ -61,7 +59,6 @@ __all__ = ["LOST", "Partition", "State"]
 LOST = Position(0, 0, 0, lost=True)
 NOT_LEADER = "another server leads the partition, or nobody does; publish again"
 
-_NO_TIMEOUT = nullcontext()
 # Shared by all replicas that are ready, to save memory.
 _READY = trio.Event()
 _READY.set()
@@ -418,12 +415,11 @@ class Partition:
         if self.ready.is_set():
             self.ready = trio.Event()
 
-    async def sleep(self, seconds: float = inf) -> None:
-        """Wait until the state, the settings or a problem has changed, or the metadata while offline."""
-        # An event and a cancel scope would add 1.5 KiB to each idle replica.
-        with _NO_TIMEOUT if seconds == inf else trio.move_on_after(seconds):
-            self._sleeping = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(self._abort_sleep)
+    def sleep(self) -> Awaitable[None]:
+        """Wait until the state, the settings or a problem has changed, or the metadata while offline. Await
+        the result at once. An event and a coroutine would add 1 KiB to each idle replica."""
+        self._sleeping = trio.lowlevel.current_task()
+        return trio.lowlevel.wait_task_rescheduled(self._abort_sleep)
 
     def _abort_sleep(self, _: object) -> trio.lowlevel.Abort:
         self._sleeping = None
