@@ -419,7 +419,7 @@ class Partition:
         """Wait until the state, the settings or a problem has changed, or the metadata while offline. Await
         the result at once. An event and a coroutine would add 1 KiB to each idle replica."""
         self._sleeping = trio.lowlevel.current_task()
-        return trio.lowlevel.wait_task_rescheduled(self._abort_sleep)
+        return trio.lowlevel.wait_task_rescheduled(self._abort_sleep)  # noqa: ASYNC105
 
     def _abort_sleep(self, _: object) -> trio.lowlevel.Abort:
         self._sleeping = None
