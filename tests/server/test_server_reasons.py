@@ -51,6 +51,7 @@ def test_ack_on_nats(server, subject, size, reason):
     [
         ({"stream": "larger-than-max"}, "STREAM_NOT_FOUND"),
         ({"stream": "larger-orders", "partition": 1}, "PARTITION_NOT_FOUND"),
+        ({"stream": "counted", "stopPosition": "STOP_LATEST"}, "STOP_REACHED"),
         ({"stream": "closed"}, "END_OF_READONLY"),
         (
             {

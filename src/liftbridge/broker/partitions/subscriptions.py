@@ -38,6 +38,7 @@ from liftbridge.broker.partitions.scans import Scan, scan_of
 from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
 from liftbridge.proto import api_pb2
+from liftbridge.reasons import Reason
 from liftbridge.rpc import Frames, Outlet, RpcFailedError, StatusCode, rpc_error
 
 # Metadata of a call whose client wants to know of messages that it has missed.
@@ -123,7 +124,9 @@ async def resolve(
         )
     if stop is not None and stop < start:
         raise rpc_error(
-            StatusCode.INVALID_ARGUMENT, f"the subscription would stop at {stop}, before it starts at {start}"
+            StatusCode.INVALID_ARGUMENT,
+            f"the subscription would stop at {stop}, before it starts at {start}",
+            Reason.EMPTY_RANGE,
         )
     return Range(start, stop, reverse=False, replica=replica, due=due, scan=scan)
 
@@ -171,12 +174,14 @@ async def _stop(partition: Partition, request: api_pb2.SubscribeRequest) -> int 
         return None if request.stopOffset == -1 else request.stopOffset
     if position == api_pb2.STOP_LATEST:
         if partition.data.newest_offset == -1:
-            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the partition is empty")
+            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the partition is empty", Reason.STOP_REACHED)
         return partition.data.newest_offset
     if position == api_pb2.STOP_TIMESTAMP:
         stop = await _search(partition, partition.data.log.reader.offset_at_or_before, request.stopTimestamp)
         if stop < partition.data.start_offset:
-            raise rpc_error(StatusCode.INTERNAL, "the stop timestamp is before the first message")
+            raise rpc_error(
+                StatusCode.INTERNAL, "the stop timestamp is before the first message", Reason.EMPTY_RANGE
+            )
         return stop
     raise rpc_error(StatusCode.INVALID_ARGUMENT, f"unknown stop position {position}")
 
@@ -232,7 +237,7 @@ async def deliver(
         if wanted.readonly and wanted.ended:
             raise _readonly_end()
         if wanted.ended:
-            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "there is nothing to deliver")
+            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "there is nothing to deliver", Reason.STOP_REACHED)
         batches = (
             _backward(partition, wanted) if wanted.reverse else _forward(partition, wanted, shared, outlet)
         )
@@ -240,7 +245,7 @@ async def deliver(
             yield frames
         if wanted.readonly:
             raise _readonly_end()
-        raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the stop position is reached")
+        raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the stop position is reached", Reason.STOP_REACHED)
     except RpcFailedError:
         if wanted.scan is not None and (report := wanted.scan.report()):
             yield Frames(report)
@@ -468,7 +473,7 @@ def _unreadable(partition: Partition, where: str, error: Exception) -> RpcFailed
 
 
 def _readonly_end() -> RpcFailedError:
-    return rpc_error(StatusCode.RESOURCE_EXHAUSTED, "End of readonly partition")
+    return rpc_error(StatusCode.RESOURCE_EXHAUSTED, "End of readonly partition", Reason.END_OF_READONLY)
 
 
 def _check_running(partition: Partition, wanted: Range) -> None:
@@ -485,14 +490,16 @@ def ended(partition: Partition) -> RpcFailedError:
     """Return the status for clients of a partition that does not lead here."""
     name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
     if partition.state is State.DELETED:
-        return rpc_error(StatusCode.NOT_FOUND, f"stream {partition.stream.name!r} was deleted")
+        return rpc_error(
+            StatusCode.NOT_FOUND, f"stream {partition.stream.name!r} was deleted", Reason.STREAM_DELETED
+        )
     leader = partition.model.leader
     if partition.state in (State.FOLLOWING, State.MOVED) or (
         partition.state is State.OFFLINE and leader in partition.successors
     ):
         return led_elsewhere(leader, name)
     if partition.state is State.PAUSED:
-        return rpc_error(StatusCode.FAILED_PRECONDITION, f"{name} is paused")
+        return rpc_error(StatusCode.FAILED_PRECONDITION, f"{name} is paused", Reason.PARTITION_PAUSED)
     if partition.state is State.OFFLINE:
         return rpc_error(StatusCode.INTERNAL, f"{name} is offline: {partition.reason}")
     return rpc_error(StatusCode.UNAVAILABLE, f"{name} is {partition.state.value}; try again")

@@ -48,6 +48,7 @@ from liftbridge.queues.jobs import NO_LETTER, between
 from liftbridge.queues.state import Call, Time
 from liftbridge.queues.stored import FORMAT_LEVEL
 from liftbridge.queues.table import Answer, Request
+from liftbridge.reasons import Reason
 from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 
 TICK_SECONDS = 0.25
@@ -164,7 +165,11 @@ class RunningQueue:
 
     def _why_ended(self) -> RpcFailedError:
         if self.partition.state is State.DELETED:
-            return rpc_error(StatusCode.NOT_FOUND, f"stream {self.partition.stream.name!r} was deleted")
+            return rpc_error(
+                StatusCode.NOT_FOUND,
+                f"stream {self.partition.stream.name!r} was deleted",
+                Reason.STREAM_DELETED,
+            )
         return deposed(self.partition)
 
     def check(self) -> None:
@@ -439,7 +444,7 @@ class RunningQueue:
 
     async def delete(self) -> None:
         """End the queue, and remove its state."""
-        self.end(rpc_error(StatusCode.NOT_FOUND, f"{self} was deleted"))
+        self.end(rpc_error(StatusCode.NOT_FOUND, f"{self} was deleted", Reason.QUEUE_NOT_FOUND))
         answer = await self._services.store.ask(Request(kind=Request.DELETE, fence=self._fence))
         if answer.outcome == Answer.FENCED:
             raise deposed(self.partition)
