@@ -130,7 +130,7 @@ def test_stalled_subscriber_stalls_the_leader_and_no_other_call(shared):
     reading = subscribe(other.api(), name, startPosition="EARLIEST", stopPosition="STOP_LATEST")
     assert len(drain(reading)[0]) == count
     (reader,) = until(lambda: len(found := readers(leader, name)) == 1 and found)
-    assert reader.next < count / 4
+    assert reader.next < count / 2
     assert [message.offset for message in take(stalled, count)] == list(range(count))
     stalled.cancel()
 

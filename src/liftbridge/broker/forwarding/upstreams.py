@@ -38,7 +38,7 @@ from liftbridge.rpc import CallContext
 # call is a call of this server with the client's token.
 FORWARDING_LEVEL = 5
 # Bytes that the responsible server may send ahead on one call. A stalled call holds at most twice as many.
-WINDOW = 512 * 1024
+WINDOW = 1024 * 1024
 # Open and cancelled calls of one connection. Servers close a connection on which twice as many are cancelled
 # in a short time, which would end the calls of all other clients.
 MAX_CALLS = 1000
