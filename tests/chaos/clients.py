@@ -204,7 +204,8 @@ def piece(api: Api, stream: str, first: int, last: int, seconds: float = 10.0) -
         stopPosition=api_pb2.STOP_OFFSET,
         stopOffset=last,
     )
-    call = api.Subscribe(request, timeout=seconds)
+    # The metadata keeps a replica that is not in sync from passing off the leader's messages as its own.
+    call = api.Subscribe(request, timeout=seconds, metadata=[("liftbridge-forwarded", "")])
     try:
         next(call)  # the handshake
         while first <= last:

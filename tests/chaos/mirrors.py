@@ -368,7 +368,10 @@ class Run:
         )
 
         def read() -> tuple[Content] | None:
-            messages, status = drain(server.api().Subscribe(request, timeout=self._patience))
+            own_log = [("liftbridge-forwarded", "")]  # so that it is not forwarded
+            messages, status = drain(
+                server.api().Subscribe(request, metadata=own_log, timeout=self._patience)
+            )
             if status not in (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.INVALID_ARGUMENT):
                 return None
             return ({each.offset: stored_form(each) for each in messages[1:]},)

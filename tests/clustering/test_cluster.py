@@ -260,7 +260,9 @@ def test_in_sync_replica_can_be_read_on_request(shared):
             assert [next(call).value for _ in wanted] == wanted[::-1]
             call.cancel()
         else:
-            assert values(server.api(), name, 100, readISRReplica=True) == wanted, "it is forwarded"
+            call = server.api().Subscribe(request, timeout=TIMEOUT)  # it is forwarded to the leader
+            assert [next(call).value for _ in range(101)] == [b"", *wanted]
+            call.cancel()
     follower = next(shared.named(each) for each in isr if shared.named(each) is not shared.leader_of(name))
     group = api_pb2.Consumer(groupId="g", consumerId="c")
     request = api_pb2.SubscribeRequest(stream=name, readISRReplica=True, consumer=group)
