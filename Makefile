@@ -109,7 +109,7 @@ MINUTES ?= 5
 SERVERS ?= 3
 PROFILE ?= everything
 chaos: $(VENV)/.test
-	$(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE)
+	$(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE) $(if $(TLS),--tls)
 
 chaos-mirrors: $(VENV)/.test
 	$(BIN)/python tests/chaos/mirrors.py --minutes $(MINUTES)

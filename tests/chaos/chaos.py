@@ -1,6 +1,6 @@
 """Real servers under faults, with producers and readers all the time, and then the checks of `history.py`.
 
-    python tests/chaos/chaos.py [--seed N] [--minutes 5] [--servers 3] [--profile everything]
+    python tests/chaos/chaos.py [--seed N] [--minutes 5] [--servers 3] [--profile everything] [--tls]
 
 A run is made of rounds. Each has a stream of its own: clients use it, faults happen, alone or several at a
 time, then all heals, and within `HEAL_SECONDS` every replica has to be in sync and a message to be acked.
@@ -309,6 +309,7 @@ def main() -> int:
     parser.add_argument("--servers", type=int, default=3)
     parser.add_argument("--profile", choices=PROFILES, default="everything")
     parser.add_argument("--sync", choices=("never", "interval", "always"), default="always")
+    parser.add_argument("--tls", action="store_true", help="TLS to clients, between servers and to NATS")
     parser.add_argument("--pause", type=float, default=0.01, help="seconds between messages of a producer")
     parser.add_argument("--calm", type=float, default=1, help="how many times as long between faults")
     parser.add_argument(
@@ -319,7 +320,7 @@ def main() -> int:
     harness.START_SECONDS = max(harness.START_SECONDS, options.patience)
     directory = Path(tempfile.mkdtemp(prefix="liftbridge-chaos-"))
     print(f"seed {options.seed}, {options.servers} servers in {directory}", flush=True)
-    network = Network(directory, options.servers, {"streams.sync.policy": options.sync})
+    network = Network(directory, options.servers, {"streams.sync.policy": options.sync}, tls=options.tls)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # until servers run there is nothing to check
     with network:
         chaos = Chaos(network, options.seed, options.profile, pause=options.pause)

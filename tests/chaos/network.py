@@ -7,15 +7,18 @@ and "client" for everybody else.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from harness import Nats, Server
+import grpc
+import trustme
+from harness import Api, Nats, Server
 from ports import free_port
 from servers import Servers
 
@@ -33,6 +36,8 @@ CURSORS = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 
 class Network(Servers):
     """Servers, two NATS servers with a route between them, and a proxy before each.
 
+    With `tls`, the servers use TLS to their clients, to each other and to NATS.
+
     Attributes:
         proxies: what is between them.
         nats_servers: the NATS servers. Both are "nats" for the proxies.
@@ -42,7 +47,7 @@ class Network(Servers):
         held: names of what a fault has in its hands; nothing else touches it meanwhile.
     """
 
-    def __init__(self, directory: Path, count: int, config: dict[str, Any] | None = None) -> None:
+    def __init__(self, directory: Path, count: int, config: dict[str, Any] | None = None, *, tls: bool = False) -> None:
         super().__init__(directory, count, {**GROUPS, **(config or {})})
         self.directory = directory
         ports = [free_port(), free_port()]
@@ -62,6 +67,33 @@ class Network(Servers):
             moods = directory / f"{server.server_id}.moods"
             machine = self.machines[server.server_id] = Machine(library, moods, server.data_dir)
             server.environment |= machine.environment
+        self._credentials = self._use_tls() if tls else None
+
+    def _use_tls(self) -> grpc.ChannelCredentials:
+        """Configure TLS everywhere, and return the credentials for clients."""
+        authority = trustme.CA()
+        ca, pem = str(self.directory / "ca.pem"), str(self.directory / "server.pem")
+        authority.cert_pem.write_to_path(ca)
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
+        credentials = grpc.ssl_channel_credentials(authority.cert_pem.bytes())
+        for nats in self.nats_servers:  # the publishers of plain NATS messages do not use TLS
+            nats.config += f'tls {{cert_file: "{pem}", key_file: "{pem}"}}\nallow_non_tls: true\n'
+        for server in self.all:
+            server.config |= {"tls.cert": pem, "tls.key": pem, "clustering.tls.ca": ca, "nats.tls.ca": ca}
+            server.config["clustering.secret"] = "the secret of the chaos cluster"
+            server.api = partial(server.api, credentials)
+        return credentials
+
+    @contextlib.contextmanager
+    def client(self, server: Server) -> Iterator[Api]:
+        """See `Servers`."""
+        if self._credentials is None:
+            with super().client(server) as api:
+                yield api
+            return
+        options = [("grpc.use_local_subchannel_pool", 1)]
+        with grpc.secure_channel(self.address(server), self._credentials, options=options) as channel:
+            yield Api(channel)
 
     @property
     def names(self) -> Sequence[str]:

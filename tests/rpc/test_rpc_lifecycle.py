@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 import trustme
-from hyperframe.frame import GoAwayFrame, PingFrame
+from hyperframe.frame import GoAwayFrame, PingFrame, SettingsFrame, WindowUpdateFrame
 from rpc_support import PREFACE, Api, RawClient, grpcio, serve
 
 from liftbridge.proto import api_pb2
@@ -269,6 +269,46 @@ async def test_subscription_over_tls_ends_at_shutdown(nursery):
                 await trio.to_thread.run_sync(next, stream)
             client.channel.close()
     assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+async def tls_client(port):
+    """Return a client with large windows, so that only its socket limits what the server sends."""
+    context = ssl.create_default_context()
+    CA.configure_trust(context)
+    client = RawClient(await trio.open_ssl_over_tcp_stream("127.0.0.1", port, ssl_context=context))
+    settings = SettingsFrame(0, settings={SettingsFrame.INITIAL_WINDOW_SIZE: 1 << 30})
+    await client.send(settings, WindowUpdateFrame(0, window_increment=1 << 30), preface=PREFACE)
+    await client.ping()
+    return client
+
+
+async def test_tls_client_that_stops_reading_delays_nobody(nursery):
+    server, port = await serve(nursery, Api(), ssl_context=tls_context())
+    stalled, other = await tls_client(port), await tls_client(port)
+    await stalled.call("Subscribe", api_pb2.SubscribeRequest(stream="flood frames").SerializeToString())
+    while server.bytes_unsent < Limits().write_buffer // 2:
+        await other.ping()
+    for _ in range(20):
+        assert await other.alive()
+    assert server.bytes_unsent < 2 * Limits().write_buffer
+    await stalled.ping()  # the response is behind what its socket holds, and all of that is intact
+    for client in (stalled, other):
+        await trio.aclose_forcefully(client.stream)
+
+
+async def test_half_a_tls_record_delays_nobody(nursery):
+    _, port = await serve(nursery, Api(), ssl_context=tls_context())
+    slow, other = await tls_client(port), await tls_client(port)
+    tcp = slow.stream.transport_stream
+    slow.stream.transport_stream = recorder = trio.testing.MemorySendStream()
+    await slow.send(PingFrame(0, opaque_data=b"in parts"))
+    slow.stream.transport_stream, record = tcp, recorder.get_data_nowait()
+    for part in (record[:3], record[3:20], record[20:]):  # it is cut in its header and in its body
+        assert await other.alive()
+        await tcp.send_all(part)
+    await slow.until(lambda frame: isinstance(frame, PingFrame) and frame.opaque_data == b"in parts")
+    for client in (slow, other):
+        await trio.aclose_forcefully(client.stream)
 
 
 async def test_limits_apply_to_tls(nursery, autojump_clock):
