@@ -32,7 +32,7 @@ length, flags, type, and a CRC-32C if flag bit 0 is set.
 
 import os
 import time
-from mmap import mmap
+from mmap import MAP_PRIVATE, mmap
 from ssl import SSLWantReadError
 
 cimport cython

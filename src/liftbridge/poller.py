@@ -32,14 +32,11 @@ from liftbridge.processors import usable_processors
 POSSIBLE = POLLER_POSSIBLE and not os.environ.get("LIFTBRIDGE_NO_POLLER")
 
 
-def _trio_is_idle(runnable: int = 0) -> bool:
-    """Whether Trio has no expired deadline, no call from a thread, and only so many runnable tasks."""
+def _idle_seconds(runnable: int = 0) -> float:
+    """Return the time until Trio's next deadline; 0 if a thread has called it or other tasks can run."""
     now = trio.lowlevel.current_statistics()
-    return (
-        now.tasks_runnable == runnable
-        and now.seconds_to_next_deadline > 0
-        and not now.run_sync_soon_queue_size
-    )
+    busy = now.tasks_runnable != runnable or now.run_sync_soon_queue_size
+    return 0.0 if busy else now.seconds_to_next_deadline
 
 
 class _LoneTask(trio.abc.Instrument):
@@ -48,7 +45,7 @@ class _LoneTask(trio.abc.Instrument):
     is_alone = False
 
     def after_io_wait(self, timeout: float) -> None:
-        self.is_alone = timeout > 0 and _trio_is_idle(runnable=1)
+        self.is_alone = timeout > 0 and _idle_seconds(runnable=1) > 0
 
 
 class Poller(EpollLoop):
@@ -61,7 +58,7 @@ class Poller(EpollLoop):
         try:
             while True:
                 await trio.lowlevel.wait_readable(self.fileno())
-                self.run(_trio_is_idle if task.is_alone else None)
+                self.run(_idle_seconds if task.is_alone else None)
         finally:
             self.close()
 

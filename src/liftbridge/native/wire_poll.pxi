@@ -2,7 +2,8 @@
 #
 # A pass of Trio's run loop costs more than a single message, and the next message often follows soon. So after handling
 # its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a thread. It
-# cannot see Trio's own sockets, so it also returns after IDLE_NS without an event, and after SLICE_NS in any case.
+# cannot see Trio's own sockets, nor threads that finish while it waits. So it also returns after IDLE_NS without an
+# event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the waiting to Trio.
 #
 # Waking a processor takes about as long as storing a message. So while a publisher sends each message right after the
 # last ack, the poller spins before it sleeps, and yields to other processes meanwhile. After a spin without an event it
@@ -21,9 +22,9 @@ cdef extern from "native/poll.h" nogil:
     int sched_yield()
 
 cdef enum:
-    IDLE_NS = 300000
+    IDLE_NS = 2000000
     SLICE_NS = 5000000
-    QUIET_NS = 100000  # replaces IDLE_NS while calls of `Turn.at_rest` wait
+    QUIET_NS = 100000  # the calls of `Turn.at_rest` are made after so long without an event
     # The longest spins: for a publisher, for another server, and for a sync. They cover the answer of a process that
     # has to be woken first. Otherwise two that have begun to sleep would never spin for each other again.
     SPIN_NS = 200000
@@ -64,7 +65,7 @@ cdef class EpollLoop:
     cdef readonly uint64_t spins
     cdef bint lingers  # a turn of this run has called `linger`
     cdef bint direct   # a message was stored directly since the last spin without an event
-    cdef Backoff for_requests, for_syncs
+    cdef Backoff for_requests, for_syncs, for_sleeps
 
     def __cinit__(self):
         self.readers = {}
@@ -114,29 +115,46 @@ cdef class EpollLoop:
     cdef int interest(self, fd) except -1:
         return (POLL_READ if fd in self.readers else 0) | (POLL_WRITE if fd in self.writers else 0)
 
-    def run(self, is_idle) -> None:
-        """Handle the present events, and further ones while `is_idle()` says that Trio has nothing to do."""
+    def run(self, idle_seconds) -> None:
+        """Handle the present events, and further ones while Trio has nothing to do.
+
+        `idle_seconds` returns for how long that is so. If it is None, only the present events are handled.
+        """
         cdef PollEvent[64] events
         cdef long long until = poll_now() + SLICE_NS
         cdef int count = poll_wait(self.set, events, 0)
+        cdef double idle
         self.lingers = False
-        while count:
+        while count or self.resting:
             self.dispatch(events, count)
-            if self.syncing:
+            if self.syncing or not count:
                 self.rest()  # during a sync there is time, and it is done before the acks that wait for the disk
-            if is_idle is None or poll_now() >= until or not is_idle():
+            if idle_seconds is None or poll_now() >= until or (idle := idle_seconds()) <= 0:
                 break
-            count = self.wait(events, QUIET_NS if self.resting and not self.lingers else IDLE_NS)
+            count = self.wait(events, <long> min(idle * 1e9, IDLE_NS), len(self.resting) > 0 and not self.lingers)
         self.rest()
 
-    cdef int wait(self, PollEvent* events, long ns) noexcept:
-        """Return the number of events, 0 after `ns` without one."""
+    cdef int wait(self, PollEvent* events, long ns, bint briefly) noexcept:
+        """Wait for at most `ns` after any spin, if that has paid off. Returns the number of events."""
         cdef int count = 0
         with nogil:
             if self.may_spin:
                 count = self.spin_if_useful(events)
             if not count:
-                count = poll_wait(self.set, events, ns)
+                count = poll_wait(self.set, events, min(ns, QUIET_NS)) if briefly else self.sleep(events, ns)
+        return count
+
+    cdef int sleep(self, PollEvent* events, long ns) noexcept nogil:
+        cdef int count
+        if self.for_sleeps.left:
+            self.for_sleeps.left -= 1
+            return poll_wait(self.set, events, 0)
+        count = poll_wait(self.set, events, ns)
+        if count:
+            self.for_sleeps.waits = self.for_sleeps.waits * 7 // 8
+        elif ns == IDLE_NS:  # the first timeout is free: it is also how every burst ends
+            self.for_sleeps.left = self.for_sleeps.waits
+            self.for_sleeps.waits = min(2 * self.for_sleeps.waits + 1, LONGEST_BACKOFF)
         return count
 
     cdef int spin_if_useful(self, PollEvent* events) noexcept nogil:

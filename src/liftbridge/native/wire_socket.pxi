@@ -88,7 +88,7 @@ cdef class SocketCore:
         cdef ssize_t count = 0
         cdef uint8_t* target
         if self.turn.buffer is None:
-            self.turn.buffer = memoryview(mmap(-1, PLAINTEXT_BYTES + MAX_READ_BYTES))
+            self.turn.buffer = memoryview(mmap(-1, PLAINTEXT_BYTES + MAX_READ_BYTES, flags=MAP_PRIVATE))
         buffer = self.turn.buffer
         target = <uint8_t*> PyMemoryView_GET_BUFFER(buffer).buf + offset
         if self.session is None or not self.tls_input.pending:  # otherwise records came with the handshake
