@@ -361,9 +361,6 @@ class SendBuffer:
     def close(self) -> None: ...
     def when_sent(self, call: Callable[[], object]) -> None: ...
 
-class Outgoing(SendBuffer):
-    def begin(self, fd: int) -> None: ...
-
 class SocketCore:
     session: ssl.SSLObject | None
     tls_input: ssl.MemoryBIO

@@ -222,16 +222,3 @@ cdef class SendBuffer:
         self.count(-queued)
         self.account = account
         self.count(queued)
-
-
-cdef class Outgoing(SendBuffer):
-    """The former name and interface of `SendBuffer`, until the publish pipeline uses the new one."""
-
-    def begin(self, int fd) -> None:
-        self.is_open = True
-
-    cdef int send(self, const uint8_t* data, size_t length) except -1:
-        if type(self) is Outgoing:
-            return SendBuffer.send(self, data, length)
-        self.queue(PyBytes_FromStringAndSize(<char*> data, length))
-        return 0

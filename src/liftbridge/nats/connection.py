@@ -48,7 +48,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge._wire import CollectingSink, NatsParser, Outgoing, Sink
+from liftbridge._wire import CollectingSink, NatsParser, Sink
 from liftbridge.nats.gaps import Gap
 from liftbridge.nats.link import FLUSH_TIMEOUT, Link
 from liftbridge.nats.outage import Outage
@@ -154,7 +154,7 @@ class NatsConnection:
         self._log = logging.getLogger(f"liftbridge.nats.{purpose}")
         self._subscriptions = Subscriptions(self._log)
         self._turn = turn or Turn()
-        self.writer = Outgoing(self._turn)
+        self.writer = SendBuffer(self._turn)
         self.writer.limit = MAX_PENDING
         self.writer.max_message = DEFAULT_MAX_PAYLOAD
         self._parser = NatsParser()  # of `_link`, or of the next one

@@ -74,7 +74,6 @@ class Method:
     """One method of a servicer, prepared for calls.
 
     Attributes:
-        streamless: whether a call may begin without a stream.
     """
 
     __slots__ = (
@@ -86,7 +85,6 @@ class Method:
         "_request_type",
         "_streamed_request",
         "_streamed_response",
-        "streamless",
     )
 
     def __init__(
@@ -102,7 +100,6 @@ class Method:
         self._name = name
         self._begin = begin
         self._guard = guard
-        self.streamless = begin is not None
         self._function = function
         self._request_type: type[Message] = signature.request_type
         self._streamed_request = signature.cardinality in _STREAMED_REQUESTS
@@ -296,7 +293,6 @@ class RawMethod(Method):
         self._max_message = max_message
         self._begin = None
         self._guard = None
-        self.streamless = False
         self._streamed_request = self._streamed_response = True
 
     @property

@@ -453,7 +453,7 @@ class Connection:
         try:
             head = self._decode_head(stream_id, block)
             method = self._methods.get(head.path)
-            if method is None or not method.streamless or head.refusal is not None:
+            if method is None or not method.inline or head.refusal is not None:
                 self._open(stream_id, head, last=False)
             elif method.begin_whole(self, stream_id, head, request):
                 self.flow.give_back(PREFIX_SIZE + len(request))

@@ -36,7 +36,6 @@ class Stream(CallStream):
     __slots__ = (
         "_arrived",
         "_window_changed",
-        "admitted",
         "connection",
         "final_status",
         "head",
@@ -68,7 +67,6 @@ class Stream(CallStream):
         self.scope: trio.CancelScope | None = None  # of the call's task, while it runs
         self.pending: InlineCall | None = None  # the call, while it runs without a task
         self.rest_not_run = False  # nothing was done for the requests without a response
-        self.admitted = False  # the guard has been asked
         self.over: Callable[[], None] | None = None  # the guard's function for the end of the handler
         self._arrived: trio.Event | None = None
         self._window_changed: trio.Event | None = None
