@@ -71,10 +71,7 @@ class Undecided(Exception):  # noqa: N818  # no error: the guard is asked again
 
 
 class Method:
-    """One method of a servicer, prepared for calls.
-
-    Attributes:
-    """
+    """One method of a servicer, prepared for calls."""
 
     __slots__ = (
         "_begin",

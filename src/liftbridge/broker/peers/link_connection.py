@@ -36,8 +36,6 @@ class _Transport:
     def write(self, data: bytes) -> None:
         self._output.write(data)
 
-    write_now = write  # the end of the turn is soon enough
-
     async def run(self, take: Callable[[bytes], None], on_sent: Callable[[], None]) -> None:
         def on_data(data: memoryview) -> bool:
             take(bytes(data))
