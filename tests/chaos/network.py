@@ -47,7 +47,9 @@ class Network(Servers):
         held: names of what a fault has in its hands; nothing else touches it meanwhile.
     """
 
-    def __init__(self, directory: Path, count: int, config: dict[str, Any] | None = None, *, tls: bool = False) -> None:
+    def __init__(
+        self, directory: Path, count: int, config: dict[str, Any] | None = None, *, tls: bool = False
+    ) -> None:
         super().__init__(directory, count, {**GROUPS, **(config or {})})
         self.directory = directory
         ports = [free_port(), free_port()]
