@@ -10,7 +10,7 @@ The result has to be that of the trip. So a message goes through NATS unless all
 |---|---|
 | no other partition records the subject, and the stream has no load-balance group | `is_only_recorder` |
 | all servers know the marks of copies | `enable` |
-| the leader receives from NATS, has its lease, and is not about to hand over | `Leading.admits` |
+| the leader receives from NATS, has its lease, and is not about to hand over | `LeaderRole.admits` |
 | all earlier messages of this server have arrived | `DirectPath` |
 | NATS has just shown that it delivers a message of this subject and size | `DirectPath` |
 | NATS has confirmed all but some MiB of the copies | `CopyQueue` |
