@@ -95,7 +95,10 @@ cdef class CopyQueue:
         return 0
 
     cdef int send_soon(self) except -1:
-        if not self.due:
+        if self.data.length - self.sent >= BATCH_BYTES:
+            # The socket would not take much more at once, so the rest would be copied again.
+            self.send()
+        elif not self.due:
             self.due = True
             self.turn.at_rest(self.flush)
         return 0

@@ -21,6 +21,10 @@ NATS delivers the copy to the leader, too. Its mark names the partition, and eve
 drops it, also a later one. If the log of a later leader lacks the message, it was lost with its leader, like
 one that NATS had delivered there. Its publisher may have sent it again, so the copy must not be stored.
 
+The option `echo: false` of NATS could save that delivery, if the copies left on the connection that has the
+subscriptions. But only their return shows that NATS still permits and routes the subject, and on a second
+connection they could overtake the messages that go through NATS.
+
 Invariant: the messages that one server takes for a partition are stored in that order, whichever way they go.
 
 Tests: tests/server/test_server_direct.py, tests/clustering/test_direct_publishing.py.
