@@ -61,8 +61,6 @@ async def api(nursery):
 
     def guard(context, message, end):
         api.guarded += 1
-        if ("who", "stranger") in context.metadata:
-            raise rpc_error(StatusCode.PERMISSION_DENIED, "no")
 
     api.server = RpcServer([api], guard=guard)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -113,6 +111,7 @@ async def test_inline_call_can_be_answered_later(api, client):
 async def test_declined_call_goes_to_the_handler(api, client):
     assert await answer(client, await call(client, "task")) == "task"
     assert api.state == (1, 0, 1)
+    assert api.guarded == 1
 
 
 async def test_partial_request_goes_to_the_handler(api, client):
@@ -133,17 +132,13 @@ async def test_request_with_wrong_number_of_messages_is_refused(api, client, mes
     assert api.state == (0, 0, 0)
 
 
-@pytest.mark.parametrize(
-    "stream, who, code, text",
-    [("refuse", "ann", "5", "not here"), ("defect", "ann", "13", "KeyError"), ("now", "stranger", "7", "no")],
-)
-async def test_call_can_fail_at_once(api, client, caplog, stream, who, code, text):
-    trailers = await client.trailers(await call(client, stream, who=who))
+@pytest.mark.parametrize("stream, code, text", [("refuse", "5", "not here"), ("defect", "13", "KeyError")])
+async def test_call_can_fail_at_once(api, client, caplog, stream, code, text):
+    trailers = await client.trailers(await call(client, stream))
     assert trailers["grpc-status"] == code
     assert text in trailers["grpc-message"]
     assert ("KeyError" in caplog.text) == (stream == "defect")
-    assert api.by_task == 0
-    assert api.guarded == 1
+    assert api.by_task == api.guarded == 0
     assert await answer(client, await call(client, "now")) == "at once"
 
 

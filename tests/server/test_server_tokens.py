@@ -95,6 +95,25 @@ def test_policy_applies_to_the_client_name_of_the_token(files, server):
         publish(server.api(files.anybody()), "s")
 
 
+def test_publishes_on_one_connection_have_the_rights_of_their_own_token(files, server):
+    api = server.api(files.anybody())
+    joe, guest = (new_token(files, server, name) for name in ("joe", "guest"))
+
+    def publish_as(token, stream="s"):
+        metadata = [("authorization", f"Bearer {token}")] if token else []
+        api.Publish(api_pb2.PublishRequest(stream=stream), timeout=TIMEOUT, metadata=metadata)
+
+    for token, status in (guest, DENIED), ("wrong", STRANGER), ("", STRANGER):
+        for _ in range(3):
+            publish_as(joe)
+        with refused(status):
+            publish_as(token)
+    for _ in range(3):
+        with refused(DENIED):
+            publish_as(joe, "forbidden")
+    until(lambda: server.log.count("denied: client 'joe', action Publish, resource 'forbidden'") == 3)
+
+
 def test_password_identifies_a_client(files, server):
     entry, credentials = tokens.with_password("ann", NEVER, PASSWORD)
     tokens.change(files.tokens, lambda entries: (*entries, entry))
@@ -118,6 +137,7 @@ def test_calls_end_when_their_token_is_revoked(files, server, how):
     publishing = brief.PublishAsync(iter(requests), timeout=TIMEOUT)
     requests.send(stream="s", value=b"may")
     assert next(publishing).ack.stream == "s"
+    publish(brief, "s")  # the connection remembers this permission
     running = subscribe(brief, "s")
     if how == "revoked":
         revoke(files, server, "brief")

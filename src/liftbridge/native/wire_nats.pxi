@@ -75,8 +75,8 @@ cdef int parse_line(const uint8_t* p, const uint8_t* end, Line* line) noexcept n
 cdef class NatsParser:
     """The receive buffer and the parser of one NATS connection.
 
-    The owner calls `receive` to read a socket, or `feed` to add bytes. Then it calls `hand_out` until that returns
-    None. `max_payload` limits the size of a message.
+    The owner calls `feed` to add bytes, and then `hand_out` until that returns None.
+    `max_payload` limits the size of a message.
     """
 
     cdef uint8_t* buf
@@ -175,24 +175,8 @@ cdef class NatsParser:
             self.capacity = needed
         return 0
 
-    def receive(self, int fd):
-        """Read once from a non-blocking socket. Returns the number of bytes, None if there are none now, 0 at the end.
-
-        Raises OSError.
-        """
-        cdef ssize_t count
-        self.make_room()
-        with nogil:
-            count = read_file(fd, self.buf + self.end, self.capacity - self.end)
-        if count >= 0:
-            self.end += count
-            return count
-        if errno == EAGAIN or errno == EINTR:
-            return None
-        raise OSError(errno, os.strerror(errno))
-
     def feed(self, data) -> None:
-        """Add a copy of `data`, for connections that cannot read into the buffer (TLS)."""
+        """Add a copy of `data`."""
         cdef Py_buffer view
         PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
         try:

@@ -143,6 +143,7 @@ cdef class PublishCall(Intake):
         self.unary = unary
         self.unacked = Unacked()
         self.known = {}
+        self.known_version = table.version
         self.streams = {}
         self.routes = []
 
@@ -182,6 +183,11 @@ cdef class PublishCall(Intake):
         if plain_recorders:
             self.subject_route.marks = b"".join([plain.mark for plain, _ in plain_recorders])
             self.subject_route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
+
+    def inherit(self, PublishCall template not None) -> None:
+        """Share the cached permissions and the meter of another call. None of these calls may wait for a quota."""
+        self.permit, self.meter = template.permit, template.meter
+        self.known, self.known_version = template.known, template.known_version
 
     # -- entering the pipeline
 

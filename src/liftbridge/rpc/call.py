@@ -36,9 +36,8 @@ _GENERATED = "_grpc"  # the suffix of purerpc's generated modules
 _RAW_REQUESTS = "_liftbridge_raw_requests"
 _BEGIN = "_liftbridge_begin"
 # Checks every call before its handler runs. It gets the context, the request, and a function that ends the
-# call with a status. It returns a function to call after the end, or raises RpcFailedError or Undecided. For
-# a stream of requests and for an inline call, the request is None, and the handler has to check what it
-# contains.
+# call with a status. It returns a function to call after the end, or raises RpcFailedError or Undecided. The
+# request is None for a stream of requests. See also `inline`.
 Guard = Callable[[CallContext, "Message | None", Callable[[Status], None]], "Callable[[], None] | None"]
 _STREAMED_REQUESTS = frozenset({Cardinality.STREAM_UNARY, Cardinality.STREAM_STREAM})
 _STREAMED_RESPONSES = frozenset({Cardinality.UNARY_STREAM, Cardinality.STREAM_STREAM})
@@ -53,7 +52,10 @@ def raw_requests(handler: Handler) -> Handler:
 
 
 def inline(begin: Callable[[Any, bytes, InlineCall], bool]) -> Callable[[Handler], Handler]:
-    """First ask `begin`, a method of the same servicer, to serve a unary call without a task; see `Begin`."""
+    """First ask `begin`, a method of the same servicer, to serve a unary call without a task; see `Begin`.
+
+    The guard is not asked for the calls that `begin` accepts, so `begin` has to authorize them.
+    """
 
     def mark(handler: Handler) -> Handler:
         setattr(handler, _BEGIN, begin)
@@ -151,12 +153,8 @@ class Method:
         if call.timeout is not None and call.timeout <= 0:
             return False
         try:
-            if self._guard is not None:
-                self._guard(call.context, None, call.abort)
             if not self._begin(data, call):
                 return False
-        except Undecided:
-            return False  # a task can wait
         except Exception as error:
             call.fail(error)
         call.wait()

@@ -48,13 +48,12 @@ class InlineCall:
     """
 
     __slots__ = (
-        "_connection",
-        "_context",
-        "_head",
         "_id",
         "_method",
         "_stream",
+        "connection",
         "ended",
+        "head",
         "on_end",
         "on_late",
         "timeout",
@@ -64,11 +63,10 @@ class InlineCall:
         self, method: Method, connection: Connection, stream_id: int, head: RequestHead, stream: Stream | None
     ) -> None:
         self._method = method
-        self._connection = connection
+        self.connection = connection
         self._id = stream_id
-        self._head = head
+        self.head = head
         self._stream = stream
-        self._context: CallContext | None = None
         self.timeout = head.timeout
         self.on_end: Callable[[], None] | None = None
         self.on_late: Callable[[], str] | None = None
@@ -77,13 +75,11 @@ class InlineCall:
     @property
     def context(self) -> CallContext:
         """Who calls, without the deadline."""
-        if self._context is None:
-            self._context = self._connection.caller_of(self._head)
-        return self._context
+        return self.connection.caller_of(self.head)
 
     def _own_stream(self) -> Stream:
         if self._stream is None:
-            self._stream = self._connection.add_stream(self._id, self._head, ended=True)
+            self._stream = self.connection.add_stream(self._id, self.head, ended=True)
             self._stream.pending = self
         return self._stream
 
@@ -92,13 +88,13 @@ class InlineCall:
         if not self.ended:
             stream = self._own_stream()
             if self.timeout is not None:
-                self._connection.deadlines.add(stream.started + self.timeout, self)
+                self.connection.deadlines.add(stream.started + self.timeout, self)
 
     def respond(self, frame: bytes) -> None:
         """End with OK and one response, serialized and length-prefixed. No effect after the end."""
         if self.ended:
             return
-        if self._stream is None and self._connection.respond_without_stream(self._id, frame):
+        if self._stream is None and self.connection.respond_without_stream(self._id, frame):
             self._leave()
             return
         stream = self._own_stream()
@@ -106,9 +102,9 @@ class InlineCall:
             self._end(stream)
             return
         self._leave()  # the client has no room yet, and only a task can wait
-        context = self._connection.context_of(stream)
+        context = self.connection.context_of(stream)
         send = partial(stream.respond, frame)
-        self._connection.start_task(stream, partial(self._method.supervise, stream, context, send))
+        self.connection.start_task(stream, partial(self._method.supervise, stream, context, send))
 
     def fail(self, error: Exception, *, not_run: bool = False) -> None:
         """End with the status of an RpcFailedError, or as an unexpected error. No effect after the end.
@@ -117,7 +113,7 @@ class InlineCall:
         """
         if not self.ended:
             self._own_stream().rest_not_run = not_run
-            self.abort(status_of(error) or self._method.defect(error, self._connection.peer))
+            self.abort(status_of(error) or self._method.defect(error, self.connection.peer))
 
     def expire(self) -> None:
         """The deadline has passed."""
@@ -140,7 +136,7 @@ class InlineCall:
 
     def _end(self, stream: Stream) -> None:
         self._leave()
-        self._connection.call_ended(stream)
+        self.connection.call_ended(stream)
 
     def _leave(self) -> None:
         self.ended = True

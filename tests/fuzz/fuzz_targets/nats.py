@@ -8,7 +8,6 @@ message and one control line need.
 from __future__ import annotations
 
 import re
-import socket
 from collections.abc import Iterator
 
 from fuzz_targets.script import Script, pieces, written
@@ -52,27 +51,10 @@ class Receiver:
             self.parser.attach(sid, sink)
         self.events: list[Event] = []
 
-    def receive(self, data: bytes, into_buffer: bool) -> bool:
+    def receive(self, data: bytes) -> bool:
         """Take what one read brings; False when it is not the NATS protocol."""
-        while data:
-            if into_buffer:
-                count = self._read(data)
-            else:
-                self.parser.feed(data)
-                count = len(data)
-            data = data[count:]
-            if not self._parse():
-                return False
-        return True
-
-    def _read(self, data: bytes) -> int:
-        """Have the parser read from a socket, as much as it has room for."""
-        near, far = socket.socketpair()
-        with near, far:
-            far.sendall(data)
-            count = self.parser.receive(near.fileno())
-        assert count, "no room to read into"
-        return count
+        self.parser.feed(data)
+        return self._parse()
 
     def _parse(self) -> bool:
         while True:
@@ -132,11 +114,11 @@ def reference(data: bytes) -> tuple[list[Event], bool]:
 def run(data: bytes) -> None:
     script = Script(data)
     cuts = script.string()
-    into_buffer = bool(script.number() & 1)
+    script.number()  # unused, but the inputs of the corpus have it
     wire = script.rest()
     whole, cut = Receiver(), Receiver()
-    whole_ends_well = whole.receive(wire, False)
-    cut_ends_well = all(cut.receive(piece, into_buffer) for piece in pieces(wire, cuts))
+    whole_ends_well = whole.receive(wire)
+    cut_ends_well = all(cut.receive(piece) for piece in pieces(wire, cuts))
     assert by_sink(cut.events) == by_sink(whole.events), "other cuts, other messages"
     assert cut_ends_well == whole_ends_well, "other cuts, another end"
     assert cut.parser.messages == whole.parser.messages

@@ -11,10 +11,13 @@ Tests: tests/server/test_server_publish.py, tests/conformance/test_statuses.py.
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
 
 import trio
 
@@ -97,6 +100,16 @@ class _InlineOwner:
     answered: Callable[[], None]
 
 
+class _Caller(NamedTuple):
+    """The permissions and the meter that the inline calls of one connection share. They apply to calls with
+    the same metadata, while the routes have this version, and before a time."""
+
+    template: PublishCall[None]
+    metadata: object
+    version: int
+    until: float
+
+
 class _ClientInbox:
     """Gives a call what arrives on the ack inbox that its client has chosen."""
 
@@ -123,6 +136,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._authorizer = parts[Access].authorizer
         self._quotas = parts[Quotas]
         self._inboxes = AckInboxes(self._namespace, self._state, self._publisher.routes, self._authorizer)
+        self._inline_callers: WeakKeyDictionary[object, _Caller] = WeakKeyDictionary()  # by connection
         self._stopping = False
         self._waiting: set[trio.CancelScope] = set()  # see `_until_stop`
         self._publishing = 0  # open PublishAsync calls
@@ -130,13 +144,13 @@ class PublishServicer(api_grpc.APIServicer):
 
     # -- the pipeline ----------------------------------------------------------------------------------
 
-    def _open(self, owner: Owner, caller: InlineCall | Request, *, unary: bool) -> PublishCall[Owner]:
+    def _open(self, owner: Owner, context: CallContext, *, unary: bool) -> PublishCall[Owner]:
         """Open a call that publishes to streams, with the steps for authorization and quotas."""
         call = self._publisher.open(owner, unary=unary)
         if self._authorizer is not None:
-            call.permit = self._authorizer.permit(caller.context)
+            call.permit = self._authorizer.permit(context)
         if self._quotas.publishing is not None:
-            call.meter = self._quotas.publishing.meter(caller.context)
+            call.meter = self._quotas.publishing.meter(context)
         return call
 
     async def _feed(
@@ -200,7 +214,9 @@ class PublishServicer(api_grpc.APIServicer):
     def _begin_publish(self, request: bytes, rpc: InlineCall) -> bool:
         """Serve a `Publish` without a task, if it has to wait for nothing but its ack."""
         owner = _InlineOwner()
-        call = self._open(owner, rpc, unary=True)
+        call = self._open_inline(owner, rpc)
+        if call is None:
+            return False
         call.silent = rpc.timeout is None
         owner.answered = partial(self._end_publish, request, rpc, call)
         rpc.on_end = close = partial(self._publisher.router.close, call)
@@ -214,9 +230,36 @@ class PublishServicer(api_grpc.APIServicer):
             owner.answered()
         return True
 
+    def _open_inline(self, owner: Owner, rpc: InlineCall) -> PublishCall[Owner] | None:
+        """Do as `_open` does. Returns None for an unknown client, which the guard has to identify or
+        refuse."""
+        authorizer, version = self._authorizer, self._publisher.routes.version
+        if authorizer is None and self._quotas.publishing is None:
+            return self._publisher.open(owner, unary=True)
+        caller = self._inline_callers.get(rpc.connection)
+        if not (
+            caller
+            and caller.version == version
+            and caller.metadata == rpc.head.metadata
+            and time.time() < caller.until
+        ):
+            context = rpc.context
+            if authorizer is not None and not authorizer.client_of(context):
+                return None
+            template = self._open(None, context, unary=True)
+            self._publisher.router.close(template)
+            until = math.inf if authorizer is None else authorizer.reusable_until()
+            caller = self._inline_callers[rpc.connection] = _Caller(
+                template, context.metadata, version, until
+            )
+        call = self._publisher.open(owner, unary=True)
+        call.inherit(caller.template)
+        return call
+
     def _end_publish(self, request: bytes, rpc: InlineCall, call: PublishCall[Any]) -> None:
         answer = call.take_answers()
         if call.failed:
+            self._inline_callers.pop(rpc.connection, None)  # each denial has to reach the audit log
             stream = api_pb2.PublishRequest.FromString(request).stream
             rpc.fail(self._failure(answer, stream), not_run=not call.published)
         else:
@@ -224,7 +267,7 @@ class PublishServicer(api_grpc.APIServicer):
 
     @inline(_begin_publish)
     async def Publish(self, input_message: api_pb2.PublishRequest, request: Request) -> Frames:
-        call = self._open(_Wakeups(), request, unary=True)
+        call = self._open(_Wakeups(), request.context, unary=True)
         return await self._publish_one(call, input_message, request)
 
     async def PublishToSubject(
@@ -338,7 +381,7 @@ class PublishServicer(api_grpc.APIServicer):
     @raw_requests
     async def PublishAsync(self, input_messages: AsyncIterator[Frames], request: Request) -> None:
         wakeups = _Wakeups()
-        call = self._open(wakeups, request, unary=False)
+        call = self._open(wakeups, request.context, unary=False)
         closing = trio.Event()
         self._publishing += 1
         try:

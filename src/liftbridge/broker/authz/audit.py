@@ -48,9 +48,14 @@ class Audit:
         self.calls_denied = 0
         """The number of denied calls since the start. For PublishAsync, the number of denied streams."""
 
+    @property
+    def logs_allowed(self) -> bool:
+        """Whether allowed calls are logged."""
+        return logger.isEnabledFor(self._allowed_level)
+
     def allowed(self, client: str, action: str, resource: str, peer: str) -> None:
         """Log an allowed call."""
-        if logger.isEnabledFor(self._allowed_level):
+        if self.logs_allowed:
             logger.log(self._allowed_level, "%s", _line("allowed", client, action, resource, peer))
 
     def unchecked(self, client: str, action: str, resource: str, peer: str) -> None:

@@ -45,7 +45,7 @@ from liftbridge.broker.authz.token_clients import WRONG, TokenClients
 from liftbridge.credentials import HEADER
 from liftbridge.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
 from liftbridge.rpc import CallContext, RpcFailedError, Status, StatusCode, Undecided, rpc_error
-from liftbridge.tokens import TokenFileError
+from liftbridge.tokens import NEVER, TokenFileError
 
 logger = logging.getLogger("liftbridge.authz")
 
@@ -325,6 +325,13 @@ class Authorizer:
             return text.encode()
 
         return ask
+
+    def reusable_until(self) -> float:
+        """Return until when the results of `permit` also hold for later calls of the same caller, unless
+        `changed` is called. In seconds since the epoch."""
+        if self.audit.logs_allowed:
+            return 0  # each call needs its own line
+        return NEVER if self._tokens is None else self._tokens.next_expiry
 
     def note_denied(self, context: CallContext, count: int) -> None:
         """Log the number of denied messages at the end of a `PublishAsync` call."""
