@@ -109,13 +109,13 @@ class Publisher:
         *,
         policy: AckPolicy,
         partitioner: Partitioner | None,
-        key_warnings: KeyWarnings,
         max_in_flight: int,
         max_bytes: int,
         ack_timeout: float,
         at_least_once: bool,
         retry_timeout: float = Options.retry_timeout,
         numbered: bool = False,
+        key_warnings: KeyWarnings | None = None,
     ) -> None:
         if max_in_flight < 1 or max_bytes < 1 or not ack_timeout > 0:
             raise ValueError("max_in_flight, max_bytes and ack_timeout must be positive")
@@ -124,7 +124,7 @@ class Publisher:
         self._options = options
         self._policy = policy
         self._partitioner = partitioner
-        self._key_warnings = key_warnings
+        self._key_warnings = key_warnings or KeyWarnings(router, options)
         self._partitions = 0
         self._max_in_flight = max_in_flight
         self._max_bytes = max_bytes
