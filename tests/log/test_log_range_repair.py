@@ -29,6 +29,7 @@ from repair_helpers import (
     spoil,
     zero,
 )
+from rounds import calls_of
 
 from liftbridge.log import (
     Copied,
@@ -247,9 +248,11 @@ log.close()
 """
 
 
-@pytest.mark.parametrize(
-    "action", (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN), ids=lambda action: action.name
-)
+KILLS = (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("action", KILLS, ids=lambda action: action.name)
 def test_repair_survives_a_kill_at_every_call(machine, scratch, action):
     """Either the old or the new file exists, and the next repair finishes the work."""
     leader = build(scratch / "origin" / "leader")
@@ -262,9 +265,8 @@ def test_repair_survives_a_kill_at_every_call(machine, scratch, action):
     log = open_log(scratch / "origin" / "log", **LIMITS)
     lost = check_past_damage(log, RECORDS)
     log.close()
-    at, sizes = 0, set()
-    while True:
-        at += 1
+    sizes = set()
+    for at in calls_of(action, KILLS):
         root = scratch / "root"
         shutil.copytree(scratch / "origin", root)
         ended = machine.run("code", root, plan(CHANGES, at, action), code=RUN)

@@ -15,6 +15,7 @@ import pytest
 from controller_cases import STREAM, TICK, Controlled
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from rounds import soak
 
 from liftbridge.metadata.broker_operations import (
     AdmitBroker,
@@ -199,7 +200,7 @@ steps = st.one_of(
     st.integers(1, 3),
     st.booleans(),
 )
-@settings(max_examples=200)
+@settings(max_examples=soak(70, 200))
 def test_eligible_broker_leads_when_faults_end(history, survivors, min_isr, unclean):
     story = Story(min_isr=min_isr, unclean_election=unclean)
     for step in history:
