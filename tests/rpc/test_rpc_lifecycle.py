@@ -323,3 +323,13 @@ async def test_limits_apply_to_tls(nursery, autojump_clock):
         assert stream.selected_alpn_protocol() == "h2"
         while await stream.receive_some():
             pass
+
+
+@pytest.mark.parametrize(("increment", "error"), [(0, 1), ((1 << 31) - 1, 3), (1 << 31, 1)])
+async def test_control_frames_after_a_response_are_still_checked(api, connect, increment, error):
+    """The C core handles the first ones, because grpc-go sends them for each response."""
+    client = await connect(api.port)
+    assert await client.alive()
+    await client.ping(b"a\0b\0c\0d\0")
+    await client.stream.send_all(b"\0\0\4\x08\0\0\0\0\0" + increment.to_bytes(4, "big"))
+    assert (await client.goaway()).error_code == error

@@ -3,7 +3,7 @@
 # gRPC libraries send each message in its own DATA frame. In Python, each would cost several function calls. So this
 # handles usual frames: DATA with at least one byte, for an open stream, within both windows, and not the last of its
 # stream. It returns all others to rpc/connection.py, which also refuses invalid ones. It also recognises a unary call
-# that arrives as a whole, which may need no stream.
+# that arrives as a whole, which may need no stream, and lets `Flow` take the control frames that follow each response.
 #
 # The GIL is not released. 64 KiB take some microseconds, and getting the GIL again may take longer.
 
@@ -11,6 +11,9 @@ cdef enum:
     FRAME_HEADER = 9
     FRAME_DATA = 0
     FRAME_HEADERS = 1
+    FRAME_PING = 6
+    FRAME_WINDOW_UPDATE = 8
+    FLAG_ACK = 0x1
     FLAG_END_STREAM = 0x1
     FLAG_END_HEADERS = 0x4
     FLAG_PADDED = 0x8
@@ -152,6 +155,7 @@ cdef class RequestReader:
     """
 
     cdef dict streams
+    cdef Flow flow
     cdef size_t max_frame_size
     cdef object too_long
     cdef Bytes rest
@@ -243,6 +247,8 @@ cdef class RequestReader:
                 if stream is not None and self.put_data(stream, p[4], p + FRAME_HEADER, length):
                     continue
             self.notify_streams()
+            if not stream_id and self.flow is not None and not self.in_header_block and self.flow.take_receipt(p):
+                continue
             if p[3] == FRAME_HEADERS and p[4] == FLAG_END_HEADERS and self.take_whole_call(p, length, stream_id):
                 known, stream = 0, None
                 continue

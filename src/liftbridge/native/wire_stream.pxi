@@ -15,6 +15,7 @@ cdef enum:
     # The minimum size of a window update from a client that gets much data.
     USUAL_UPDATE = 2048
     SMALL_SHARE = 65536
+    MAX_WINDOW = 0x7FFFFFFF
 
 STREAM_CHUNK = CHUNK_BYTES
 
@@ -82,6 +83,7 @@ cdef class Flow:
     cdef public int64_t max_partial_bytes
     cdef public int64_t due_updates
     cdef public bint answered
+    cdef bint due_ping  # whether DATA was sent since the last PING
     cdef int64_t full_window
     cdef int64_t owed
 
@@ -91,6 +93,7 @@ cdef class Flow:
     ):
         self.writer = writer
         self.reader = reader
+        reader.flow = self
         self.account = account
         writer.charge(account)
         self.send_window = send_window
@@ -150,7 +153,30 @@ cdef class Flow:
         message, an update of one byte must not allow the next update.
         """
         self.due_updates += 2 * whole + size // USUAL_UPDATE
+        self.due_ping = True
         return 0
+
+    cdef bint take_receipt(self, const uint8_t* frame) except -1:
+        """Handle a whole frame of stream 0 if it is the PING or WINDOW_UPDATE that grpc-go sends for each response.
+
+        Returns False without any effect for other frames, also if they count as a flood or have to wake a sender.
+        """
+        cdef uint8_t response[FRAME_HEADER + 8]
+        cdef int64_t increment
+        if frame[3] == FRAME_PING and frame_length(frame) == 8 and not frame[4] & FLAG_ACK and self.due_ping:
+            self.due_ping = False
+            put_frame_header(response, 8, FRAME_PING, FLAG_ACK, 0)
+            memcpy(response + FRAME_HEADER, frame + FRAME_HEADER, 8)
+            self.writer.write_urgent(response[:FRAME_HEADER + 8])
+            return True
+        if frame[3] != FRAME_WINDOW_UPDATE or frame_length(frame) != 4 or not self.due_updates:
+            return False
+        increment = (<int64_t> frame[9] << 24) | (frame[10] << 16) | (frame[11] << 8) | frame[12]
+        if not increment or self.send_window <= 0 or self.send_window + increment > MAX_WINDOW:
+            return False
+        self.due_updates -= 1
+        self.send_window += increment
+        return True
 
 
 cdef uint8_t* put_frame(uint8_t* p, bytes payload, uint8_t kind, uint8_t flags, uint32_t stream_id) noexcept:
@@ -162,7 +188,7 @@ cdef uint8_t* put_frame(uint8_t* p, bytes payload, uint8_t kind, uint8_t flags, 
 
 cdef bytes window_update(uint32_t stream_id, int64_t increment):
     cdef uint8_t frame[13]
-    put_frame_header(frame, 4, 8, 0, stream_id)
+    put_frame_header(frame, 4, FRAME_WINDOW_UPDATE, 0, stream_id)
     frame[9] = <uint8_t> (increment >> 24)
     frame[10] = <uint8_t> (increment >> 16)
     frame[11] = <uint8_t> (increment >> 8)
