@@ -16,6 +16,7 @@ Tests: tests/client/test_client_one_address.py.
 from __future__ import annotations
 
 import logging
+from dataclasses import dataclass, field
 
 import anyio
 
@@ -32,13 +33,19 @@ _PATIENCE = 2.0  # seconds for which a call waits for a direct connection
 logger = logging.getLogger("liftbridge.client")
 
 
+@dataclass
+class _Attempt:
+    ended: anyio.Event = field(default_factory=anyio.Event)
+    connected: bool = False
+
+
 class Relays:
     """The attempts to connect directly, and the connections that replace them."""
 
     def __init__(self, pool: Pool, options: Options) -> None:
         self._pool = pool
         self._options = options
-        self._attempts: dict[str, anyio.Event] = {}  # by address, while they run
+        self._attempts: dict[str, _Attempt] = {}  # by address, while they run
         self._silent: set[str] = set()  # addresses for which a call has waited in vain
         self._relays: dict[str, Pool] = {}  # by the id of the unreachable server
 
@@ -49,28 +56,30 @@ class Relays:
                 attempt = self._attempts.get(address) or self._begin(address, lasting)
                 if address in self._silent:
                     return None
-                await attempt.wait()
-                # Other calls may have taken all room of the new connection, which is no failure.
-                if self._pool.at_hand(address) is None:
+                await attempt.ended.wait()
+                if not attempt.connected:  # otherwise other calls may have taken all room, so look again
                     return None
             return connection
         self._silent.add(address)
         return None
 
-    def _begin(self, address: str, lasting: bool) -> anyio.Event:
-        self._pool.tasks.start_soon(self._connect, address, lasting)
-        ended = self._attempts[address] = anyio.Event()
-        return ended
+    def _begin(self, address: str, lasting: bool) -> _Attempt:
+        attempt = _Attempt()
+        self._pool.tasks.start_soon(self._connect, address, lasting, attempt)
+        self._attempts[address] = attempt
+        return attempt
 
-    async def _connect(self, address: str, lasting: bool) -> None:
+    async def _connect(self, address: str, lasting: bool, attempt: _Attempt) -> None:
         try:
             await self._pool.get(address, lasting=lasting)
         except (LiftbridgeError, ValueError) as error:  # ValueError: what it advertises is no address
             logger.debug("calls for the server at %s go through another server: %s", address, error)
         else:
+            attempt.connected = True
             self._silent.discard(address)
         finally:
-            self._attempts.pop(address).set()
+            del self._attempts[address]
+            attempt.ended.set()
 
     async def through(self, address: str, server: str, *, lasting: bool) -> Connection:
         """Return a connection to `address` whose calls are forwarded to `server`. Raises as `Pool.get`."""

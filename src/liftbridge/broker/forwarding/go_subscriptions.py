@@ -57,7 +57,7 @@ class GoSubscriptions:
     async def serving(self, request: Request) -> AsyncIterator[None]:
         """Run a subscription, wherever it is served."""
         if self._servers_dialled(request) > 1:
-            while trio.current_time() < self._held_until:
+            while trio.current_time() < self._held_until:  # noqa: ASYNC110  # the time may be extended
                 await trio.sleep_until(self._held_until)
             self._shared.add(request)
         try:
