@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import copy
-import random
 import uuid
 from dataclasses import replace
 
 import pytest
-from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, said
+from replication_cases import EPOCH, leader, log_of, said
 
 from liftbridge.replication import credit
 from liftbridge.replication.codec import MAX_NUMBER, CodecError, FollowerCodec, LeaderCodec
@@ -79,44 +77,9 @@ def test_batch_beyond_the_largest_offset_is_refused():
         follower.decode(message)
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_leader_decides_the_same_without_its_short_way(seed):
-    chance, log = random.Random(seed), log_of((2, 3))
-    short = leader(log)
-    general = copy.deepcopy(short, {id(log): log})
-    general.handle_move = lambda fetch, now: False
-    taken, session, end = 0, 1, log.next_offset
-    for now in range(150):
-        what = chance.random()
-        if what < 0.3:
-            log.append(EPOCH, "x")
-        elif what < 0.33:
-            log.retain(log.next_offset - 1)
-        elif what < 0.36:
-            session += 1
-        elif what < 0.38:
-            epochs = BROKER_EPOCHS | {"b": BROKER_EPOCHS["b"] + (now > 100)}
-            for machine in (short, general):
-                machine.metadata(partition(), epochs, now)
-        if (place := short.send_from("b")) is not None and chance.random() < 0.8:
-            batches = [batch.span for batch in log.behind(place.next_offset, place.last_epoch)]
-            if batches and batches[0].first == place.next_offset:
-                assert short.data("b", place.session, batches) == general.data("b", place.session, batches)
-        end = chance.choice([log.next_offset] * 12 + [end] * 4 + [end - 1, log.next_offset + 1, 1])
-        fetch = said("b", max(end, 0), session=session - (chance.random() < 0.03))
-        if chance.random() < 0.05:
-            name = chance.choice(["last_epoch", "leader_epoch", "broker_epoch"])
-            fetch = replace(fetch, **{name: getattr(fetch, name) - 1})
-        taken += copy.deepcopy(short, {id(log): log}).handle_move(fetch, now)
-        assert short.handle_fetch(fetch, now) == general.handle_fetch(fetch, now)
-        assert (short.followers, short.high_watermark) == (general.followers, general.high_watermark)
-    assert taken
-
-
 def test_retired_leader_accepts_no_usual_position():
     machine = leader(log_of((2, 3)))
     machine.handle_fetch(said("b", 3), 0.0)
-    assert machine.handle_move(said("b", 3), 1.0)
     machine.retire()
     assert machine.handle_fetch(said("b", 3), 2.0) == Fenced(EPOCH, 1, Fence.NOT_LEADING)
 

@@ -401,10 +401,6 @@ class Followers:
         before, now = machine.high_watermark, led.now()
         session = self._sessions.get(follower)
         begins = session is None or session.number != fetch.session
-        if not begins and machine.handle_move(fetch, now):
-            led.check_isr(self)
-            self._moved(before, now)
-            return
         answer = machine.handle_fetch(fetch, now)
         if begins:
             self._sessions[follower] = _Session(key, fetch.session)
