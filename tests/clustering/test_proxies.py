@@ -7,7 +7,17 @@ import re
 
 import grpc
 import pytest
-from calls import TIMEOUT, create, fresh, partition_metadata, publish, publish_many, until
+from calls import (
+    TIMEOUT,
+    RequestQueue,
+    create,
+    fresh,
+    partition_metadata,
+    publish,
+    publish_many,
+    refused,
+    until,
+)
 from harness import Api, Server, run_command
 from ports import free_port
 from proxies import HAPROXY, NGINX, TCP, documented, fix_ports, running
@@ -16,7 +26,7 @@ from servers import NO_FAILOVER, Servers, metadata
 
 import liftbridge.client as lc
 from liftbridge.client.sync import connect
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, queue_pb2
 
 LINE = b"x" * 10_000
 COUNT = 400  # nearly four times nginx's default limit for a call
@@ -89,6 +99,14 @@ def test_documented_configuration(servers, proxy, backlog, heading):
         with pytest.raises(grpc.RpcError) as raised:
             publish(api, "missing")
         assert ("liftbridge-reason", "STREAM_NOT_FOUND") in raised.value.trailing_metadata()
+        # The status also arrives if the client has not finished sending.
+        requests = RequestQueue()
+        requests.put(
+            queue_pb2.WorkRequest(sequence=1, open={"stream": "missing", "group": "g", "worker": "w"})
+        )
+        work = channel.stream_stream("/liftbridge.queue.Queue/Work", queue_pb2.WorkRequest.SerializeToString)
+        with refused(grpc.StatusCode.NOT_FOUND), contextlib.closing(requests):
+            next(work(iter(requests), timeout=TIMEOUT))
 
 
 def test_nginx_with_tls_and_a_token(tmp_path):

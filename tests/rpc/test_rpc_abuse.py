@@ -273,7 +273,6 @@ async def test_oversized_message_is_refused_before_it_arrives(api, connect):
     head = client.headers("/proto.API/Publish")
     await client.send(head, DataFrame(head.stream_id, b"\0\x00\x50\x00\x00" + bytes(1000)))
     assert (await client.trailers(head.stream_id))["grpc-status"] == "8"
-    assert await client.reset(head.stream_id) == 0
     await client.send(DataFrame(head.stream_id, bytes(1000)))  # was under way: no error
     assert await client.alive()
 

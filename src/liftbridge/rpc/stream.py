@@ -309,8 +309,8 @@ class Stream(CallStream):
     def _end(self, last_frames: bytes) -> None:
         self.finished = True
         if not self.ended:
-            # The client does not have to send the rest (RFC 9113, 8.1).
-            last_frames += http2.rst_stream(self.id, ErrorCode.NO_ERROR)
+            # No RST_STREAM follows, because HAProxy would then discard the trailers. gRPC clients close their
+            # side when they get the trailers, and what they send until then is ignored.
             self.connection.reset_by_server(self.id)
         if last_frames:
             self.flow.write(last_frames)
