@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import re
 
+import anyio
 import grpc
 import pytest
 from calls import (
@@ -25,7 +26,9 @@ from secured import Files
 from servers import NO_FAILOVER, Servers, metadata
 
 import liftbridge.client as lc
+from liftbridge.client.connection import open_connection
 from liftbridge.client.sync import connect
+from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2, queue_pb2
 
 LINE = b"x" * 10_000
@@ -179,3 +182,22 @@ def test_unread_subscription_blocks_nothing_behind_haproxy(servers, proxy, backl
             for number in range(100):
                 assert client.publish(stream, b"result").offset == next(results).offset == number
             assert next(unread).offset == 0
+
+
+def test_refused_calls_do_not_use_up_a_connection_to_haproxy(servers, proxy):
+    address = proxy(documented(HAPROXY)[0])
+    request = queue_pb2.WorkRequest(sequence=1, open={"stream": "missing", "group": "g", "worker": "w"})
+
+    async def scenario():
+        connection = await open_connection(address, None, lc.Options())
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(connection.run)
+            await connection.ready()
+            for _ in range(110):  # HAProxy allows 100 at a time
+                with await connection.call("/liftbridge.queue.Queue/Work") as call:
+                    await call.send(message_frame(request.SerializeToString()))
+                    with pytest.raises(lc.NotFoundError):
+                        await call.receive()
+            connection.close("done")
+
+    anyio.run(scenario)

@@ -689,6 +689,8 @@ class Connection:
         if call is None:
             return
         if self._block_flags & http2.END_STREAM:
+            if self.maybe_proxied and call.method in _LASTING:
+                self.reset(call)  # our side may still be open, and would count towards the proxy's limit
             self._end(call, headers)
         elif headers.get(":status") != "200" or not is_grpc(headers):
             self.reset(call)
