@@ -5,7 +5,7 @@ A task costs two passes of Trio's event loop and a cancel scope. For a publish, 
 that is most of the cost. So a method may have a second function (`inline`) beside its handler. It is called
 first if the whole request arrived in one read. It takes the call, or declines before anything has happened.
 Then the handler serves the call in a task as usual. It declines only if it would have to wait for something
-else than its answer.
+other than its answer.
 
 A task would notice some events by being cancelled: its deadline (`Deadlines`), a reset by the client, the end
 of the server or of the connection. An inline call gets one call of `on_end` instead.
