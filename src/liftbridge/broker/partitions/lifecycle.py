@@ -82,13 +82,16 @@ class ReplicaLifecycle:
                     await self._open(partition)
             while not partition.closing:
                 await self._pacer.wait()
-                if partition.offline is not None:
-                    await self._back_off(partition, partition.offline)
                 try:
                     if partition.offline is not None:
+                        await self._back_off(partition, partition.offline)
                         await self._backoff.retry(partition, partial(self._reopen, partition))
-                    else:
-                        await self._run_role(partition)
+                    elif (role := await self._begin_role(partition)) is not None:
+                        async with trio.open_nursery() as role.nursery:
+                            if isinstance(role, LeaderRole):
+                                await self._lead(partition, role)
+                            else:
+                                await self._follow(partition, role)
                 except Exception as error:  # a defect must affect one partition only
                     logger.exception("%s has failed", partition)
                     partition.data.fail(f"its task has failed: {error!r}")
@@ -116,22 +119,31 @@ class ReplicaLifecycle:
 
     # -- leading and following ---------------------------------------------------------------------------
 
-    async def _run_role(self, partition: Partition) -> None:
-        """Lead or follow, as the metadata says, until that role is cancelled and its tasks have ended."""
+    async def _begin_role(self, partition: Partition) -> LeaderRole | FollowerRole | None:
+        """Return the role that the metadata assigns, or None if the replica is closing or offline by then."""
         if partition.elected:
             await self._held_messages.finish(key_of(partition))
-        role = partition.begin_role()
-        if role is None:
-            return
-        async with trio.open_nursery() as role.nursery:
-            try:
-                if isinstance(role, LeaderRole):
-                    await self._take_over(partition, role)
-                    await self._lead(partition, role)
+        return partition.begin_role()
+
+    async def _lead(self, partition: Partition, role: LeaderRole) -> None:
+        """Take over, and sleep while the role stores messages. Only a failed write and idleness need this
+        task."""
+        try:
+            await self._take_over(partition, role)
+            while role.nursery is not None:
+                if (problem := partition.broken) is not None:
+                    with self._backoff.delay(partition, problem.cause):
+                        await trio.sleep_forever()
+                    await self._backoff.retry(partition, role.try_to_write)
+                elif (seconds := seconds_until_idle(partition)) == inf:
+                    await partition.sleep()
+                elif seconds > 0:
+                    with trio.move_on_after(seconds):
+                        await partition.sleep()
                 else:
-                    await self._follow(partition, role)
-            finally:
-                role.cancel()
+                    await self._autopause.request(partition)
+        finally:
+            role.cancel()  # it continues to store messages if the replica closes
 
     async def _take_over(self, partition: Partition, role: LeaderRole) -> None:
         """Subscribe at NATS, and store the messages that earlier leaders have held (`held_messages.py`)."""
@@ -151,38 +163,20 @@ class ReplicaLifecycle:
                 self._held_messages.add(key, held)
             else:
                 role.store_held(held)
-
-    async def _lead(self, partition: Partition, role: LeaderRole) -> None:
-        """Sleep while the role stores messages. Only a failed write and idleness need this task."""
         if role.ended:
             return
-        data = partition.data
-        data.active_at = time.monotonic()
+        partition.data.active_at = time.monotonic()
         partition.transition(Event.LEADS)
         if partition.state is State.LEADING and partition.records:
-            subjects = ", ".join(partition.stream.partition_subjects(partition.model.id))
-            role_changes.info(
-                "%s leads at offset %d on subject %s", partition, data.log.next_offset, subjects
-            )
+            text, end = "%s leads at offset %d on subject %s", partition.data.log.next_offset
+            role_changes.info(text, partition, end, ", ".join(partition.stream.partition_subjects(key[1])))
         self._set_ready(partition)
-        while role.nursery is not None:
-            if (problem := partition.broken) is not None:
-                with self._backoff.delay(partition, problem.cause):
-                    await trio.sleep_forever()
-                await self._backoff.retry(partition, role.try_to_write)
-            elif (seconds := seconds_until_idle(partition)) == inf:
-                await partition.sleep()
-            elif seconds > 0:
-                with trio.move_on_after(seconds):
-                    await partition.sleep()
-            else:
-                await self._autopause.request(partition)
 
     async def _follow(self, partition: Partition, role: FollowerRole) -> None:
         """Sleep while the role copies the log of whichever other broker leads."""
-        role.follow()
-        self._set_ready(partition)
         try:
+            role.follow()
+            self._set_ready(partition)
             while role.nursery is not None:
                 await partition.sleep()
         finally:

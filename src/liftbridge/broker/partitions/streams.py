@@ -216,6 +216,7 @@ class Streams:
             WritableSubjects(state),
             self.answering,
         )
+        self._on_replica_changed = self.mark_route  # one bound method for all replicas
         self._paths = paths
         self._published = published
         self._lifecycle = ReplicaLifecycle(
@@ -515,7 +516,7 @@ class Streams:
             replicates_only=replicates_only,
             # Internal streams are small, and reads need them while the disk is nearly full.
             space=None if stream.name in RESERVED_NAMES else self._space,
-            changed=self.mark_route,
+            changed=self._on_replica_changed,
             counts=Counts(self.counts) if previous is None else previous.counts,
         )
         if previous is not None:
