@@ -246,10 +246,10 @@ class Authorizer:
         if rpc.first_message and message is None:
             return None
         if rpc.per_message:
-            action = rpc.checks[0].action
-            client = self._identify(context, action, "*")
-            if not client:
-                self._deny(client, action, "*", peer)
+            (check,) = rpc.checks
+            resource = "*" if message is None else check.resource_of(message)
+            if not self._identify(context, check.action, resource):
+                self._deny("", check.action, resource, peer)
             return None
         needs = rpc.needs(message)
         client = self._identify(context, needs[0][0].action, needs[0][1])
