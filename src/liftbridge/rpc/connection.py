@@ -201,14 +201,15 @@ class Connection:
                 while self._writer.queued > self._most_unsent:
                     await wait_sent(self._writer)
             self._broken = True
-        except OSError as error:
-            log_broken(self.peer, error)
-            self._broken = True
         except ConnectionFailure as failure:
             logger.info("closing the connection of %s: %s (%s)", self.peer, failure, failure.code.name)
             self._accepted_stream = min(self._accepted_stream, self._highest_stream)
             self.write(http2.goaway(self._highest_stream, failure.code, str(failure)))
-        except Exception:
+        except Exception as error:
+            if error is self._transport.error:  # another OSError comes from a handler
+                log_broken(self.peer, error)
+                self._broken = True
+                return
             logger.exception("closing the connection of %s after a defect of the server", self.peer)
             self.write(http2.goaway(self._highest_stream, ErrorCode.INTERNAL_ERROR))
 
