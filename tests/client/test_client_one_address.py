@@ -14,6 +14,8 @@ import pytest
 import released
 from calls import TIMEOUT, create, fresh, publish, publish_many
 from client_support import both_backends, in_thread, run, take
+from harness import Server
+from mirroring import wait_copied, write_sources
 from operating import Operator
 from relay import Relay
 from servers import NO_FAILOVER, Servers, described, until
@@ -158,3 +160,14 @@ def test_metadata_can_be_requested_from_a_leader(cluster):
     request, asking = api_pb2.FetchMetadataRequest(streams=[name]), [("liftbridge-leader-of", "0")]
     (answer,) = cluster.api.FetchMetadata(request, metadata=asking, timeout=TIMEOUT).streamMetadata
     assert (answer.partitions[0].newestOffset, described(cluster.api, name).newestOffset) == (1, -1)
+
+
+def test_mirror_gets_the_ends_of_its_source_from_the_leader(cluster, tmp_path):
+    name = cluster.stream("s1")
+    config = write_sources(tmp_path / "sources.yaml", eu={"servers": [cluster.ways["balancer"].address]})
+    with Server(tmp_path / "target", config) as target:
+        Operator(target).CreateMirror(stream=name, source="eu")
+        wait_copied(target, name, 2)
+        publish(cluster.api, name, b"c")
+        (promoted,) = Operator(target).PromoteMirror(stream=name, catch_up_ms=1000 * int(TIMEOUT)).partitions
+        assert promoted.last_offset == 2

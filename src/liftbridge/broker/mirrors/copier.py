@@ -151,7 +151,7 @@ class Copier:
         target = self._target
         target.mirror()
         connection = await source.router.leader(source.name, self._number, lasting=True)
-        look = await source.look(connection, trio.current_time() - LOOK_SECONDS)
+        look = await source.look(connection, self._number, trio.current_time() - LOOK_SECONDS)
         there, following = look.stream.partitions[self._number], target.next_offset
         closed = there.paused or (there.readonly and not look.stream.mirrorSource)
         if closed and target.progress.copying and end_of(there) == following:
@@ -166,7 +166,7 @@ class Copier:
         call = await connection.call("Subscribe", metadata={GAPS: "1"})
         try:
             first = await self._subscribe(call, source.name, start_of(anchor, following), stop)
-            look = await source.look(connection, trio.current_time())
+            look = await source.look(connection, self._number, trio.current_time())
             there = look.stream.partitions[self._number]
             doubtful = there.uncleanEpoch > target.mirror().check_of(self._number).unclean_epoch
             history = History(anchor, following, doubtful=doubtful)
@@ -212,7 +212,9 @@ class Copier:
                 await self._take(reading, arrived)
                 heard = trio.current_time()
             if trio.current_time() >= reading.look.asked + LOOK_SECONDS:
-                reading.look = await source.look(reading.connection, trio.current_time() - LOOK_SECONDS)
+                reading.look = await source.look(
+                    reading.connection, self._number, trio.current_time() - LOOK_SECONDS
+                )
                 await self._note_answer(source, reading.look)
                 if trio.current_time() >= heard + IDLE_SECONDS and await self._waits_in_vain(reading):
                     return

@@ -27,6 +27,7 @@ import trio
 from liftbridge.backup.state import ExportedStream, export_stream
 from liftbridge.broker.config.mirror_sources import KEY, MirrorSource, read_sources
 from liftbridge.broker.config.values import ConfigError
+from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.faults import START_ANEW, MirrorError, source_error
 from liftbridge.broker.partition_health import Cause
 from liftbridge.client.client import Client
@@ -186,13 +187,19 @@ class Look:
     """What one server of a source has said about a stream. It knows the offsets of its own replicas.
 
     Attributes:
+        server: its id. It leads the partition that it was asked about.
         asked: when it was asked, by Trio's clock.
         asked_ns: the same since the epoch.
     """
 
     stream: api_pb2.StreamMetadata
+    server: str
     asked: float
     asked_ns: int
+
+    def is_from_leader(self, number: int) -> bool:
+        """Whether the server leads a partition."""
+        return number in self.stream.partitions and self.stream.partitions[number].leader == self.server
 
 
 def end_of(partition: api_pb2.PartitionMetadata) -> int:
@@ -208,7 +215,7 @@ class SourceStream:
         self.client = Client(router, OPTIONS)
         self.users = 0
         self._creation_ns = creation_ns
-        self._looks: dict[Connection, Look] = {}
+        self._looks: dict[tuple[Connection, str], Look] = {}  # by connection and answering server
         self._turns: dict[str, trio.Lock] = {}
         self._opinion_asked = -math.inf
         self._leaders: dict[int, str] = {}
@@ -222,22 +229,27 @@ class SourceStream:
             self.router.forget(self.name)
             raise source_error(self.source.name, self.name, error) from error
 
-    async def look(self, connection: Connection, since: float) -> Look:
-        """Return what the server of a connection has said when it was asked at or after a time.
+    async def look(self, connection: Connection, number: int, since: float) -> Look:
+        """Return what the leader of a partition has said when it was asked at or after a time. The connection
+        may lead to another server, which forwards the call.
 
         Raises RpcError, and MirrorError if another stream has the name.
         """
         async with self._turns.setdefault(connection.address, trio.Lock()):
-            look = self._looks.get(connection)
-            if look is None or look.asked < since:
+            known = (look for (via, _), look in self._looks.items() if via is connection)
+            look = next((each for each in known if each.asked >= since and each.is_from_leader(number)), None)
+            if look is None:
                 asked, asked_ns = trio.current_time(), time.time_ns()
                 request = api_pb2.FetchMetadataRequest(streams=[self.name]).SerializeToString()
-                raw = await connection.unary("FetchMetadata", request, ANSWER_SECONDS)
+                raw = await connection.unary(
+                    "FetchMetadata", request, ANSWER_SECONDS, {LEADER_OF: str(number)}
+                )
                 streams = api_pb2.FetchMetadataResponse.FromString(raw).streamMetadata
                 if not streams or streams[0].error != api_pb2.StreamMetadata.OK:
                     raise NotFoundError(StatusCode.NOT_FOUND, self.name)
-                self._looks = {each: kept for each, kept in self._looks.items() if each.lost is None}
-                look = self._looks[connection] = Look(streams[0], asked, asked_ns)
+                self._looks = {key: kept for key, kept in self._looks.items() if key[0].lost is None}
+                leader = streams[0].partitions.get(number, api_pb2.PartitionMetadata()).leader
+                look = self._looks[connection, leader] = Look(streams[0], leader, asked, asked_ns)
         self._check_identity(look.stream.creationTimestamp)
         return look
 
@@ -260,7 +272,7 @@ class SourceStream:
         now, ends = trio.current_time(), {}
         self.router.forget(self.name)
         for number in (await self.router.stream(self.name)).partitions:
-            look = await self.look(await self.router.leader(self.name, number), now)
+            look = await self.look(await self.router.leader(self.name, number), number, now)
             ends[number] = end_of(look.stream.partitions[number])
         return ends
 
