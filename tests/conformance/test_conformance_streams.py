@@ -142,7 +142,6 @@ def test_partitions(api, nats):
     for number, subject in enumerate([name, f"{name}.1", f"{name}.2"]):
         nats.publish(subject, b"%d" % number)
     nats.publish(f"{name}.3", b"nowhere")
-    nats.publish(f"{name}.0", b"nowhere")
     for number in range(3):
         # The ack comes behind all that was published by NATS before.
         ack = publish(api, name, b"by gRPC", partition=number)

@@ -9,7 +9,9 @@ from liftbridge.metadata.recorded_subjects import RecordedSubjects
 
 
 def stream(subject, partitions=1):
-    return SimpleNamespace(subjects=(subject,), partitions=(None,) * partitions, stream_id=uuid.uuid4())
+    return SimpleNamespace(
+        subjects=(subject,), zero_subjects=(), partitions=(None,) * partitions, stream_id=uuid.uuid4()
+    )
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ async def started(data: DataDirectory, **changes: object) -> Controller:
 
 async def test_stream_survives_restart(data):
     controller = await started(data)
-    settings = StreamSettings(retention_max_bytes=0, min_isr=1)
+    settings = StreamSettings(retention_max_bytes=0, min_isr=1, nats_zero_suffix=False)
     stream = await controller.create_stream(
         name="orders", subject="shop.*", group="g", partitions=2, settings=settings
     )

@@ -22,7 +22,7 @@ from liftbridge.broker.internal_streams.cursor_listing import Ask, PartitionOf
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.pausing import NoRoomError, Pausing
+from liftbridge.broker.partitions.pausing import NoRoomError, PauseManager
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import Log, LogError
@@ -65,7 +65,7 @@ class PartitionOffsets:
     of partitions, whichever server leads them."""
 
     def __init__(
-        self, controller: Controller, streams: Streams, pausing: Pausing, describe: Describe, ask: Ask
+        self, controller: Controller, streams: Streams, pausing: PauseManager, describe: Describe, ask: Ask
     ) -> None:
         self._controller = controller
         self._state = controller.state

@@ -1,6 +1,6 @@
 """The error with which a handler says that another server has to answer its call.
 
-Tests: tests/clustering/test_forwarding.py.
+Tests: tests/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Invariants:
 - Only calls that clients may repeat (`authz/rpcs.py`) are forwarded.
 - The client receives whole messages only, even if the other server dies in the middle of one.
 
-Tests: tests/clustering/test_forwarding.py.
+Tests: tests/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ therefore ended with UNAVAILABLE beforehand:
 
 The client cannot be told from other Go programs, which get the same treatment.
 
-Tests: tests/clustering/test_forwarding.py.
+Tests: tests/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations

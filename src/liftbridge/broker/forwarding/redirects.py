@@ -10,7 +10,7 @@ known to route by itself and has evidently reached this server by its own advert
   a subscription was ended here by a change of the leader. The status is UNAVAILABLE, which a generated stub
   has just had to handle as well.
 
-Tests: tests/clustering/test_forwarding.py, tests/client/test_client_one_address.py.
+Tests: tests/clustering/test_forwarded_calls.py, tests/client/test_client_one_address.py.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ links of `broker/peers`, so that readers delay neither consensus nor replication
 Invariant: a connection carries calls only after the handshake of `broker/peers` has shown that the expected
 server of this cluster is at its other end. So no token or key is sent to anybody else.
 
-Tests: tests/clustering/test_forwarding.py.
+Tests: tests/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations

@@ -444,6 +444,3 @@ class LeaderRole(Role):
     def advanced(self) -> None:
         """Commit what the followers have."""
         self._committer.commit(self._log.next_offset)
-
-
-Leading = LeaderRole

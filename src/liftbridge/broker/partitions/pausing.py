@@ -176,6 +176,3 @@ class PauseManager:
             return ResumeStream(name, stream.stream_id, chosen, self._clock())
 
         await self._controller.change(operation)
-
-
-Pausing = PauseManager

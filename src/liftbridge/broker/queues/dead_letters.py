@@ -25,7 +25,7 @@ from liftbridge._log import RecordFilter
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import in_effect, partition_settings
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import Leaders, append, committed, scan
 from liftbridge.log import BatchBuilder
@@ -249,7 +249,7 @@ class DeadLetters:
                 self._turns.pop(request.stream_id, None)
 
     def _append_missing(
-        self, partition: Partition, leading: Leading, letters: Sequence[bytes], stored: set[int]
+        self, partition: Partition, leading: LeaderRole, letters: Sequence[bytes], stored: set[int]
     ) -> None:
         builder, now = BatchBuilder(), time.time_ns()
         for letter in map(api_pb2.Message.FromString, letters):

@@ -18,7 +18,7 @@ from liftbridge._log import RecordFilter
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
@@ -113,7 +113,7 @@ class Leaders:
             raise rpc_error(StatusCode(envelope.code), envelope.text)
         return answer_type.FromString(envelope.answer)
 
-    async def leading(self, name: str, number: int) -> tuple[Partition, Leading]:
+    async def leading(self, name: str, number: int) -> tuple[Partition, LeaderRole]:
         """Return a partition that this server leads, with its role. A paused one is resumed."""
         if name not in self.state.streams or number >= len(self.state.streams[name].partitions):
             await self.refresh()  # it may be new
@@ -149,7 +149,7 @@ def deposed(partition: Partition) -> RpcFailedError:
     return rpc_error(StatusCode.UNAVAILABLE, f"the leader of {partition} has changed; call again")
 
 
-def append(partition: Partition, leading: Leading, builder: BatchBuilder) -> None:
+def append(partition: Partition, leading: LeaderRole, builder: BatchBuilder) -> None:
     """Append records of the server itself. Raises RpcFailedError if they are not appended."""
     try:
         if not leading.append_own(builder):
@@ -158,7 +158,7 @@ def append(partition: Partition, leading: Leading, builder: BatchBuilder) -> Non
         raise rpc_error(StatusCode.UNAVAILABLE, f"{partition} cannot store messages: {error}") from error
 
 
-async def committed(partition: Partition, leading: Leading) -> int:
+async def committed(partition: Partition, leading: LeaderRole) -> int:
     """Wait until all that is in the log now is committed. Returns the offset after it."""
     end = 0 if leading.ended else partition.data.log.next_offset
     while not leading.ended and partition.data.high_watermark + 1 < end:

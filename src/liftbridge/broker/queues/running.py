@@ -27,7 +27,7 @@ import trio
 
 from liftbridge._wire import jobs_in
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.publisher import Signal
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, read_batch
@@ -104,7 +104,7 @@ class RunningQueue:
     def __init__(
         self,
         partition: Partition,
-        leading: Leading,
+        leading: LeaderRole,
         fence: pb.Fence,
         core: Queue,
         services: Services,

@@ -20,7 +20,7 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.internal_streams.cursors import SWITCH_ON
-from liftbridge.broker.partitions.leading import Leading
+from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import ASK_SECONDS, Leaders, append, committed, scan
 from liftbridge.broker.queues.loading import Loads
@@ -49,7 +49,7 @@ class QueueStore:
         self._old_reasons: dict[int, OldReasons] = {}
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
-        self._tables: dict[int, tuple[Leading, QueueTable]] = {}
+        self._tables: dict[int, tuple[LeaderRole, QueueTable]] = {}
         self._loads = Loads(tasks)
         leaders.serve(STORE, Request, self._answer)
 
@@ -113,13 +113,13 @@ class QueueStore:
                 records += table.removal(fence.name)
         return answer, records
 
-    async def _table(self, partition: Partition, leading: Leading) -> QueueTable:
+    async def _table(self, partition: Partition, leading: LeaderRole) -> QueueTable:
         number = partition.model.id
         while number not in self._tables or self._tables[number][0] is not leading:
             await self._loads.run(number, partial(self._load, partition, leading))
         return self._tables[number][1]
 
-    async def _load(self, partition: Partition, leading: Leading) -> None:
+    async def _load(self, partition: Partition, leading: LeaderRole) -> None:
         table, reasons, end = QueueTable(), OldReasons(), await committed(partition, leading)
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
