@@ -62,9 +62,15 @@ def publish_many(api: Any, stream: str, values: list[bytes], **fields: Any) -> l
     return [response.ack for response in responses]
 
 
+def own_log_only(request: Any) -> list[tuple[str, str]]:
+    """Return metadata that keeps a read of a replica from being forwarded, so that it shows that log."""
+    return [("liftbridge-forwarded", "")] if request.readISRReplica else []
+
+
 def subscribe(api: Any, stream: str, *, timeout: float = TIMEOUT, **fields: Any) -> Any:
     """Open a subscription and take its handshake."""
-    call = api.Subscribe(api_pb2.SubscribeRequest(stream=stream, **fields), timeout=timeout)
+    request = api_pb2.SubscribeRequest(stream=stream, **fields)
+    call = api.Subscribe(request, timeout=timeout, metadata=own_log_only(request))
     assert next(call).ByteSize() == 0
     return call
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 import waiting
-from calls import TIMEOUT
+from calls import TIMEOUT, own_log_only
 from harness import Api, Nats, Server
 
 from liftbridge.proto import api_pb2
@@ -154,7 +154,7 @@ def messages(api: Api, stream: str, count: int, partition: int = 0, **fields: An
     request = api_pb2.SubscribeRequest(
         stream=stream, partition=partition, startPosition=api_pb2.EARLIEST, **fields
     )
-    call = api.Subscribe(request, timeout=TIMEOUT)
+    call = api.Subscribe(request, timeout=TIMEOUT, metadata=own_log_only(request))
     try:
         next(call)  # the handshake
         return [next(call) for _ in range(count)]
