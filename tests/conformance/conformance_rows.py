@@ -53,6 +53,9 @@ STREAMS = _area(
         "Partitions",
         "1.0",
         "3 partitions, publish to each subject by NATS: the right partition stores it; a fourth: none",
+        "",
+        "partition 0 of a new stream also records [`<subject>.0`](networking.md#subjects-of-partitions), "
+        "which the original ignores",
     ),
     (
         "Replication factor",
