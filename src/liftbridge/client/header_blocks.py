@@ -14,7 +14,7 @@ from functools import lru_cache
 
 from hpack import Decoder, HPACKError
 
-from liftbridge import http2, reasons
+from liftbridge import __version__, http2, reasons
 from liftbridge.client.errors import RpcError, StatusCode, from_status
 from liftbridge.client.proxies import http_error
 from liftbridge.http2 import ConnectionFailure, ErrorCode
@@ -24,7 +24,7 @@ _MOST_DECODED = 16
 _REGULAR_HEADERS = (
     http2.literal("te", "trailers")
     + http2.literal("content-type", "application/grpc")
-    + http2.literal("user-agent", "liftbridge-python")
+    + http2.literal("user-agent", f"liftbridge-python {__version__}")
 )
 
 NO_TABLE = b"\x20"

@@ -29,6 +29,10 @@ if TYPE_CHECKING:
     from .connection import Connection
     from .inline_calls import InlineCall
 
+# Before 0.4.0, the Python client named no version, and left calls open that the server had ended. They would
+# count towards a proxy's limit on concurrent calls.
+_EARLY_PYTHON_CLIENT = ("user-agent", "liftbridge-python")
+
 
 class Stream(CallStream):
     """The server's end of one HTTP/2 stream."""
@@ -309,8 +313,10 @@ class Stream(CallStream):
     def _end(self, last_frames: bytes) -> None:
         self.finished = True
         if not self.ended:
-            # No RST_STREAM follows, because HAProxy would then discard the trailers. gRPC clients close their
-            # side when they get the trailers, and what they send until then is ignored.
+            # HAProxy may discard trailers that a RST_STREAM follows, so clients get none if they close their
+            # side after the trailers. What they send until then is ignored.
+            if _EARLY_PYTHON_CLIENT in self.head.metadata:
+                last_frames += http2.rst_stream(self.id, ErrorCode.NO_ERROR)
             self.connection.reset_by_server(self.id)
         if last_frames:
             self.flow.write(last_frames)
