@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -117,9 +118,11 @@ def test_make_bench_draws_curves(tmp_path):
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path):
     arguments = ["--only", "Python, replay", "--share", 0.01, "--repeat", 1, "--json", "runs.json"]
-    done = script("real_clients.py", *arguments, cwd=tmp_path)
-    assert done.status == 0, done.err
-    (row,) = rows(done.out, "real clients")
+    # Not a fork, which could not give its children pipes for their input.
+    command = [sys.executable, BENCHMARKS / "real_clients.py", *map(str, arguments)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    (row,) = rows(done.stdout, "real clients")
     rates = {
         name: run["rate"] for name, (run,) in json.loads((tmp_path / "runs.json").read_text())[row[0]].items()
     }

@@ -15,7 +15,7 @@ from servers import Servers, until, values
 from liftbridge.proto import api_pb2
 
 INTERNAL = ("cursors", "cursors.1", "activity", "servers", "servers.ask", "ack.x")
-SUBJECTS = ("shop.orders", "shop.orders.1")
+SUBJECTS = ("shop.orders", "shop.orders.0", "shop.orders.1")
 
 
 def login(config: str, purpose: str) -> dict[str, str]:
@@ -122,7 +122,7 @@ def test_a_publisher_gets_acks_and_is_denied_internal_subjects(cluster, config):
 
 def test_reader_can_only_subscribe(cluster, config):
     with closing(User(cluster.nats_url(), login(config, "reader"))) as user:
-        messages = user.subscribe(SUBJECTS[1])
+        messages = user.subscribe(SUBJECTS[2])
         publish(cluster.any_api(), "orders", b"for all", partition=1)
         assert b"for all" in messages.get(timeout=TIMEOUT).data
         for subject in (*SUBJECTS, "liftbridge-default.cursors", "_inbox.x"):

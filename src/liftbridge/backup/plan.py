@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 from liftbridge import client as lc
 from liftbridge.backup.description import (
@@ -269,7 +270,7 @@ class Plan:
         answer = await client.cluster.plan_restore(
             planned.name,
             description.SerializeToString(),
-            settings={FIELDS[name].name: value for name, value in planned.overrides.given().items()},
+            settings=_client_arguments(planned.overrides),
             has_cursors=planned.source.has("cursor"),
             has_queues=planned.source.has("queue"),
         )
@@ -301,3 +302,10 @@ def _has_letters_of(dead: ExportedStream | None, parent: ExportedStream | None) 
         return False
     description = dead.description
     return parent.has("queue") or has_server_subject(description.name, subjects_of(description)[0])
+
+
+def _client_arguments(settings: StreamSettings) -> dict[str, object]:
+    return {
+        FIELDS[name].name: timedelta(milliseconds=value) if FIELDS[name].kind == "duration" else value
+        for name, value in settings.given().items()
+    }
