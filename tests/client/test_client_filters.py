@@ -195,8 +195,8 @@ def test_latest_is_the_newest_of_all_partitions(server):
             found = client.latest(name, **arguments)
             return found and (found.partition, found.offset)
 
-        assert place(key=b"k") == (1, 0)
-        assert place(key=b"k", partition=0) == place(key=b"k", subject=name) == (0, 1)
+        assert place(key=b"k") == place(key=b"k", subject=name) == (1, 0)
+        assert place(key=b"k", partition=0) == (0, 1)
         assert place() == place(subject=f"{name}.*") == (2, 0)
         assert place(key=b"none") is place(key=b"k", headers={"h": None}) is None
         for wrong, arguments in ((name, {"partition": 3}), ("none", {})):

@@ -413,7 +413,14 @@ OPERATIONS = _area(
         "1.5",
         "a NATS client connects; the helper of gufo-liftbridge: `tests/clients/test_gufo_liftbridge.py`",
     ),
-    ("Health service", "1.0", "`proto.API` is `SERVING`, so is the empty name; others `NOT_FOUND`"),
+    (
+        "Health service",
+        "1.0",
+        "`proto.API` is `SERVING`, so is the empty name; unknown ones `NOT_FOUND`",
+        "",
+        "all other services are known too, and [reflection](other-languages.md) is offered, unlike in the "
+        "original",
+    ),
     ("Logging controls", "1.0, NATS 1.5", "levels change what is printed"),
     (
         "Graceful shutdown",

@@ -374,11 +374,6 @@ ENTRIES = [
         ("an unknown method", UNIMPLEMENTED, lambda w: raw(w, "/proto.API/AddPolicy")),
         ("an unknown service", UNIMPLEMENTED, lambda w: raw(w, "/proto.Other/Publish")),
         (
-            "reflection",
-            UNIMPLEMENTED,
-            lambda w: raw(w, "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"),
-        ),
-        (
             "a compressed request",
             UNIMPLEMENTED,
             lambda w: raw(w, "/proto.API/FetchMetadata", bytes(1000), compression=grpc.Compression.Gzip),
