@@ -234,7 +234,8 @@ class Publisher:
             if self._policy is not AckPolicy.NONE or not self._open:
                 break
             await self._end_call()
-            if not self.outstanding:  # else the server has refused some, which are sent again
+            # Messages that the server has refused are sent again, and may already be on the next call.
+            if not self.outstanding and not self._unacked.unconfirmed:
                 break
         failed, self._failed = self._failed, []
         for future in failed:

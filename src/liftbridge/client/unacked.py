@@ -40,30 +40,30 @@ class Unacked:
         self._bytes = 0
         self._renewed = self._warned = -math.inf
         self._lost = 0  # refused since the last warning
-        self._unconfirmed = 0  # sent on the current call
+        self.unconfirmed = 0  # sent on the current call
         self.maybe_lost = 0
         """The number of messages that were refused, or sent on a call that broke."""
 
     def note_sent(self, count: int) -> None:
         """Count messages that are about to be sent on the current call."""
-        self._unconfirmed += count
+        self.unconfirmed += count
 
     def confirm(self) -> None:
         """The server has read all messages of the call, and has ended it."""
-        self._unconfirmed = 0
+        self.unconfirmed = 0
 
     def call_broke(self, cause: str) -> None:
         """Warn of the messages of a call that has ended without a confirmation."""
-        if self._unconfirmed:
+        if self.unconfirmed:
             logger.warning(
                 "publisher of stream %r: the call broke, so some of the last %d messages without acks may be "
                 "lost: %s",
                 self._stream,
-                self._unconfirmed,
+                self.unconfirmed,
                 cause,
             )
-        self.maybe_lost += self._unconfirmed
-        self._unconfirmed = 0
+        self.maybe_lost += self.unconfirmed
+        self.unconfirmed = 0
 
     def remember(self, future: PublishFuture) -> None:
         """Keep a message that is about to be sent."""
@@ -88,7 +88,7 @@ class Unacked:
         """
         frame, partition = self._sent.pop(correlation_id, (b"", 0))
         self._bytes -= len(frame)
-        self._unconfirmed = max(0, self._unconfirmed - 1)
+        self.unconfirmed = max(0, self.unconfirmed - 1)
         now = anyio.current_time()
         due = renewing or now >= self._renewed + _RENEWAL_PAUSE
         if frame and due and isinstance(error, PermissionDeniedError):
