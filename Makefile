@@ -66,10 +66,10 @@ $(VENV)/.check: $(VENV)/.built
 	$(PIP) install --quiet --group check --group proto --group wheel
 	touch $@
 
-# The tests of a file stay together, because they share servers, and tests/conftest.py orders the files. Tests spend
-# more time waiting for their servers than computing, so there are several workers for each core.
+# The tests of a file stay together, because they share servers, and tests/conftest.py orders the files. Tests often
+# wait for their servers, so there are more workers than cores. With many more, tests that compute would time out.
 CORES := $(shell getconf _NPROCESSORS_ONLN)
-test: WORKERS ?= $(shell expr 2 \* $(CORES) + 3)
+test: WORKERS ?= $(shell expr $(CORES) + 2)
 test: $(VENV)/.test
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 

@@ -166,10 +166,7 @@ def message(**fields):
         ({"key": "customer"}, True),
         ({"key": "Customer"}, False),
         ({"subject": "orders"}, True),
-        ({"subject": "shop.*.eu"}, True),
-        ({"subject": "shop.>"}, True),
-        ({"subject": "shop.*"}, False),
-        ({"subject": "shop.orders.eu.>"}, False),
+        ({"subject": "returns"}, False),
         ({"header": "trace"}, True),
         ({"header": "trace=ab"}, True),
         ({"header": "trace=x"}, False),
@@ -179,6 +176,12 @@ def message(**fields):
 )
 def test_filters(wanted, fits):
     assert Filter(**wanted).lets(message()) is fits
+
+
+def test_subject_with_wildcards_is_left_to_the_server():
+    wanted = Filter(subject="shop.*")
+    assert wanted.in_server() == {"subjects": ["shop.*"]}
+    assert wanted.lets(message(subject="shop.orders.1", partition=1))
 
 
 def descriptors():
