@@ -111,7 +111,7 @@ def _row(name: str, runs: dict[str, list[Result]]) -> list[str]:
 
     cells = [name]
     for ours, theirs in SYSTEMS, (f"{each} secured" for each in SYSTEMS):
-        cpu = (f"{statistics.median(each.cpu_us for each in runs[key]):.3g}" for key in (ours, theirs))
+        cpu = (f"{statistics.median(each.cpu_us for each in runs[key]):,.1f}" for key in (ours, theirs))
         rate = statistics.median(each.rate for each in runs[ours])
         cells += [f"{rate:,.0f}", ratio(ours, theirs), " / ".join(cpu)]
     return [*cells, ratio("liftbridge secured", "liftbridge")]
