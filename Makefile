@@ -8,7 +8,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 WITH_PATH := PATH="$(CURDIR)/$(BIN):$$PATH"
 PROTO := $(WITH_PATH) $(BIN)/python proto/generate.py
 PYX := $(wildcard src/liftbridge/*.pyx src/liftbridge/*/*.pyx)
-SOURCES := $(PYX) $(wildcard src/liftbridge/*.pxd src/liftbridge/*.pxi src/liftbridge/*/*.pxi src/liftbridge/*/*.h) setup.py pyproject.toml
+SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h') setup.py pyproject.toml
 # Tests start servers by the hundred; one that has to compile its modules takes twice as long to come up.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -21,23 +21,23 @@ help:
 	@echo "make test    run the tests"
 	@echo "make test-fast  run the unit tests that are not marked slow"
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
-	@echo "make mutants  change MUTANTS='liftbridge.raft.quorum.*' in many ways; the tests must notice (docs/testing.md)"
-	@echo "make torture kills, disk errors and losses of power under the log, for long (docs/testing.md)"
-	@echo "make sim     run clusters under simulated faults, SEEDS=10000 of them, KIND=consensus for the core alone (docs/testing.md)"
-	@echo "make chaos   real servers under faults for MINUTES=5, checked by what clients saw (docs/testing.md)"
-	@echo "make model   random steps on real servers for MINUTES=60, compared with a model (docs/testing.md)"
-	@echo "make disk-faults  damage FAULTS=1000 files of servers; SYSTEM=jetstream does it to JetStream (docs/testing.md)"
-	@echo "make sim-bugs  break rules of the protocols; simulated runs must notice (docs/testing.md)"
-	@echo "make compatibility  run the tests of each documented feature, write docs/compatibility.md"
+	@echo "make mutants  change MUTANTS='liftbridge.core.raft.quorum.*' in many ways; the tests must notice (docs/internals/testing.md)"
+	@echo "make torture kills, disk errors and losses of power under the log, for long (docs/internals/testing.md)"
+	@echo "make sim     run clusters under simulated faults, SEEDS=10000 of them, KIND=consensus for the core alone (docs/internals/testing.md)"
+	@echo "make chaos   real servers under faults for MINUTES=5, checked by what clients saw (docs/internals/testing.md)"
+	@echo "make model   random steps on real servers for MINUTES=60, compared with a model (docs/internals/testing.md)"
+	@echo "make disk-faults  damage FAULTS=1000 files of servers; SYSTEM=jetstream does it to JetStream (docs/internals/testing.md)"
+	@echo "make sim-bugs  break rules of the protocols; simulated runs must notice (docs/internals/testing.md)"
+	@echo "make compatibility  run the tests of each documented feature, write docs/reference/compatibility.md"
 	@echo "make screenshots  write pictures of the console to build/console and docs/images; needs a Chromium"
-	@echo "make fuzz    feed mutated input to all that reads strangers' bytes, FUZZ_SECONDS=60 each (docs/testing.md)"
+	@echo "make fuzz    feed mutated input to all that reads strangers' bytes, FUZZ_SECONDS=60 each (docs/internals/testing.md)"
 	@echo "make check   format, lint, types, layers, generated code"
 	@echo "make proto   write src/liftbridge/proto from proto/*.proto"
 	@echo "make bench   measure this machine (benchmarks/README.md)"
 	@echo "make bench-check  what a message costs the server, against benchmarks/baseline.json or AGAINST=COMMIT"
 	@echo "make bench-baseline  write that file anew"
 	@echo "make wheel   build sdist and wheel into dist, try the wheel in a clean environment"
-	@echo "make test-deploy  test deploy/: the package under systemd, the image, the chart (docs/deployment.md)"
+	@echo "make test-deploy  test deploy/: the package under systemd, the image, the chart (docs/operations/deployment.md)"
 	@echo "make clean   remove everything that was made, .venv too; ./data stays"
 
 run: build
@@ -73,17 +73,17 @@ test: WORKERS ?= $(shell expr $(CORES) + 2)
 test: $(VENV)/.test
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
-UNIT_TESTS := backup broker log metadata native queues raft replication sim
+UNIT_TESTS := backup broker core log native protocol sim util
 test-fast: WORKERS ?= $(shell expr $(CORES) + 1)
 test-fast: $(VENV)/.test
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" \
-	  $(UNIT_TESTS:%=tests/%) $(wildcard tests/test_*.py)
+	  $(UNIT_TESTS:%=tests/%)
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: $(VENV)/.test
 	$(BIN)/python -m pytest -m "soak or hypothesis"
 
-MUTANTS ?= liftbridge.raft.*
+MUTANTS ?= liftbridge.core.raft.*
 mutants: $(VENV)/.test
 	$(PIP) install --quiet --group mutation
 	$(BIN)/mutmut run '$(MUTANTS)' >/dev/null
@@ -96,7 +96,7 @@ torture: $(VENV)/.test
 	  tests/log/test_log_kill_everywhere.py tests/log/test_log_errors_everywhere.py tests/log/test_log_open_files.py \
 	  tests/log/test_log_begin_disk.py tests/log/test_log_kill9.py tests/log/test_log_machine.py \
 	  tests/log/test_log_compaction_machine.py tests/log/test_log_replica.py \
-	  tests/replication/test_replication_world.py
+	  tests/core/replication/test_replication_world.py
 
 # Profiles take turns; FIRST is where to begin, as the same seeds do the same again.
 SEEDS ?= 10000
@@ -109,34 +109,34 @@ MINUTES ?= 5
 SERVERS ?= 3
 PROFILE ?= everything
 chaos: $(VENV)/.test
-	$(BIN)/python tests/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE) $(if $(TLS),--tls)
+	$(BIN)/python tests/system/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE) $(if $(TLS),--tls)
 
 chaos-mirrors: $(VENV)/.test
-	$(BIN)/python tests/chaos/mirrors.py --minutes $(MINUTES)
+	$(BIN)/python tests/system/chaos/mirrors.py --minutes $(MINUTES)
 
 model: MINUTES = 60
 model: $(VENV)/.test
-	$(BIN)/python tests/model/long_run.py --minutes $(MINUTES)
+	$(BIN)/python tests/system/model/long_run.py --minutes $(MINUTES)
 
 FAULTS ?= 1000
 SYSTEM ?= liftbridge
 disk-faults: $(VENV)/.test
-	$(BIN)/python tests/chaos/disk_faults.py --faults $(FAULTS) --system $(SYSTEM)
+	$(BIN)/python tests/system/chaos/disk_faults.py --faults $(FAULTS) --system $(SYSTEM)
 
 sim-bugs: $(VENV)/.test
 	$(BIN)/python tests/sim/sensitivity.py
 
 screenshots: $(VENV)/.test
 	$(PIP) install --quiet --group browser
-	PYTHONPATH=tests $(BIN)/python tests/console/screenshots.py
+	PYTHONPATH=tests/support $(BIN)/python tests/console/screenshots.py
 
 compatibility: $(VENV)/.test
-	$(BIN)/python tests/conformance/compatibility.py docs/compatibility.md
+	$(BIN)/python tests/system/conformance/compatibility.py docs/reference/compatibility.md
 
 # Where there is no wheel of atheris, or no clang, it says so.
 fuzz: $(VENV)/.test
 	$(PIP) install --quiet --only-binary atheris --group fuzz || true
-	$(BIN)/python tests/fuzz/fuzzer.py
+	$(BIN)/python tests/system/fuzz/fuzzer.py
 
 check: $(VENV)/.check
 	$(BIN)/ruff check .
@@ -168,7 +168,7 @@ bench-baseline: build
 wheel: $(VENV)/.check
 	$(BIN)/python .ci/wheel.py
 
-# Without them, tests/deploy skips what needs them. Prometheus comes from `apt install prometheus`.
+# Without them, tests/system/deploy skips what needs them. Prometheus comes from `apt install prometheus`.
 deploy-tools: $(VENV)/.test
 	$(PIP) install --quiet --group deploy
 	$(WITH_PATH) command -v helm || GOBIN="$(CURDIR)/$(BIN)" go install helm.sh/helm/v3/cmd/helm@v3.21.4
@@ -176,7 +176,7 @@ deploy-tools: $(VENV)/.test
 
 test-deploy: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-deploy: deploy-tools
-	$(BIN)/python -m pytest -rs tests/deploy
+	$(BIN)/python -m pytest -rs tests/system/deploy
 
 clean:
 	rm -rf $(VENV) build dist src/liftbridge.egg-info

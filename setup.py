@@ -19,7 +19,7 @@ FLAGS = ["-O3", "-g0", "-UNDEBUG", "-fno-strict-aliasing", "-Wall", "-Wno-unused
 if os.environ.get("LIFTBRIDGE_SANITIZE"):
     FLAGS = ["-O1", "-g", "-UNDEBUG", f"-fsanitize={os.environ['LIFTBRIDGE_SANITIZE']}"]
 
-NAMES = ["_log", "_wire", "_table", "bench._load"]
+NAMES = ["_log", "native._wire", "native._table", "bench._load"]
 # For tests that need a build of their own: "all" or one extension, without optimization.
 if only := os.environ.get("LIFTBRIDGE_QUICK_BUILD"):
     FLAGS[0] = "-O0"
@@ -30,6 +30,7 @@ EXTENSIONS = [
     Extension(
         f"liftbridge.{name}",
         [f"src/liftbridge/{name.replace('.', '/')}.pyx"],
+        include_dirs=["src/liftbridge"],
         extra_compile_args=FLAGS,
         # What a fuzzer's coverage calls is in the library that is preloaded, and the sanitizers are too.
         extra_link_args=FLAGS if "sanitize" in FLAGS[-1] and "fuzzer" not in FLAGS[-1] else [],

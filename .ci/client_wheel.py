@@ -82,7 +82,7 @@ def install(sources: list[str | Path], environment: Path) -> None:
 
 def programs(address: str) -> Iterator[tuple[str, str]]:
     """Yield the examples of the guide as files."""
-    guide = OTHER_SECTIONS.sub("", (ROOT / "docs" / "client.md").read_text(encoding="utf-8"))
+    guide = OTHER_SECTIONS.sub("", (ROOT / "docs" / "guides" / "client.md").read_text(encoding="utf-8"))
     blocks = re.findall(r"(?ms)^```py(?:thon)?\n(.*?)^```", guide.replace("127.0.0.1:9292", address))
     for number, code in enumerate(blocks):
         if named := re.match(r"# (\w+\.py)\n", code):

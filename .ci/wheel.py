@@ -26,10 +26,10 @@ START_SECONDS = 60
 STOP_SECONDS = 30
 IN_SDIST = (
     "src/liftbridge/_log.pyx",
-    "src/liftbridge/_wire.pyx",
+    "src/liftbridge/native/_wire.pyx",
     "src/liftbridge/_log.pxd",
-    "src/liftbridge/native/wire_nats.pxi",
-    "src/liftbridge/native/batch.h",
+    "src/liftbridge/native/wire/nats.pxi",
+    "src/liftbridge/native/shared/batch.h",
     "proto/api.proto",
     "proto/generate.py",
     "tests/conftest.py",

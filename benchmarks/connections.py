@@ -29,11 +29,11 @@ from hpack import Encoder
 from partitions import Figures, Server, descriptors, memory_kib, threads
 from tables import machine_line, table
 
-from liftbridge import http2
 from liftbridge.bench import machine
 from liftbridge.bench.cpu import CpuMeter
 from liftbridge.bench.sockets import allow_many, greet
 from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.protocol import http2
 
 STREAM_PARTITIONS = 100
 SPARE_DESCRIPTORS = 100

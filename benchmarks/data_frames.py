@@ -30,10 +30,10 @@ from tables import Spent, machine_line, spread, table
 
 from liftbridge.bench import machine
 from liftbridge.bench.cpu import CpuMeter
-from liftbridge.bench.progress import ProgressBar
 from liftbridge.bench.server import ServerUnderTest, own_server
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
+from liftbridge.util.progress import ProgressBar
 
 STREAM = "orders"
 KEYS = (b"eu", b"us", b"asia", b"africa", b"other")

@@ -21,16 +21,16 @@ from pathlib import Path
 
 import anyio
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 
 from harness import Nats, Server
 from ports import free_port
 from secured import Files
 
 from liftbridge import client as lc
-from liftbridge.client.connection import Call, Connection, open_connection
-from liftbridge.grpc_messages import message_frame
+from liftbridge.client._connections.connection import Call, Connection, open_connection
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import message_frame
 
 STREAM = "replay0"
 MIB = 1 << 20

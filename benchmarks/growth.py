@@ -21,11 +21,11 @@ from partitions import Server, create_streams, memory_kib
 from tables import machine_line, table
 
 import liftbridge.client as lc
-from liftbridge._wire import encode_publish_envelope
 from liftbridge.bench import machine
 from liftbridge.bench._load import process_cpu_ns
-from liftbridge.cli import publish_nats
-from liftbridge.client.connection import open_connection
+from liftbridge.cli.publishing import nats as publish_nats
+from liftbridge.client._connections.connection import open_connection
+from liftbridge.native._wire import encode_publish_envelope
 from liftbridge.proto import api_grpc, api_pb2, internal_pb2
 
 CLIENTS = 100  # that ask for metadata at the same time

@@ -25,8 +25,8 @@ import trio
 
 from liftbridge.broker.peers import FollowLink, LeadLink, Peers
 from liftbridge.broker.peers import ServerIdentity as Own
-from liftbridge.replication.messages import Batch, Data, FetchPosition
-from liftbridge.rpc import RpcServer
+from liftbridge.core.replication.messages import Batch, Data, FetchPosition
+from liftbridge.net.rpc import RpcServer
 
 SIZES = (200, 4096, 65_536, 1 << 20)
 CLUSTER, STREAM = uuid.UUID(int=1), uuid.UUID(int=2)

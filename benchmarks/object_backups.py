@@ -1,7 +1,7 @@
 """Time, requests and bytes of a first backup to object storage, of the next one, and of the restore.
 
 It needs a server without the stream `bulk`, and an empty path in a storage that the environment describes
-(docs/backup.md). Messages have 1,000 random bytes, so compression saves nothing.
+(docs/operations/backup.md). Messages have 1,000 random bytes, so compression saves nothing.
 
     python benchmarks/object_backups.py fill [--gigabytes 10] [--server HOST:PORT] [--nats HOST:PORT]
     python benchmarks/object_backups.py backup s3://BUCKET/PATH     # all, then adds 1 % and backs that up

@@ -22,7 +22,7 @@ import trio
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import START_SECONDS, ServerLog, ServerUnderTest, address
 from liftbridge.nats.embedded import EmbeddedNats
-from liftbridge.processes import OWN_GROUP
+from liftbridge.util.processes import OWN_GROUP
 
 _LISTENS = re.compile(r"Starting Liftbridge server on (\S+:\d+)\.\.\.")
 _LEADS = "Server became metadata leader"  # from here on it creates streams

@@ -39,9 +39,9 @@ from liftbridge.bench._load import process_cpu_ns
 from liftbridge.bench.cpu import CpuMeter
 from liftbridge.bench.server import address, command
 from liftbridge.bench.sockets import allow_many, greet
-from liftbridge.launcher import Readiness
 from liftbridge.log import BatchBuilder, Log, LogOptions
 from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.util.launcher import Readiness
 
 STREAM_PARTITIONS = 100
 START_SECONDS = 600.0

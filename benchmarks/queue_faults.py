@@ -32,7 +32,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 
 from exactly_once import FROZEN, KILLED, NATS_RESTARTED, STOPPED, STUCK, Faults, Result
 from exactly_once_systems import STREAM, Liftbridge

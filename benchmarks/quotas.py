@@ -26,12 +26,12 @@ from tables import machine_line, spread, table
 from unary import HEADERS, POST_HTTP, Client
 
 from liftbridge import client as lc
-from liftbridge import http2
 from liftbridge.bench import machine
 from liftbridge.bench.cpu import CpuMeter
 from liftbridge.bench.server import ServerUnderTest, run
-from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import message_frame
 
 MODEST = 9
 PAUSE_SECONDS = 0.005

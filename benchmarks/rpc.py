@@ -18,8 +18,8 @@ from typing import Any
 import purerpc
 import trio
 
+from liftbridge.net.rpc import Frames, RpcServer
 from liftbridge.proto import api_grpc, api_pb2
-from liftbridge.rpc import Frames, RpcServer
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 MESSAGE_SIZE = 128

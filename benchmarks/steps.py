@@ -33,7 +33,7 @@ from liftbridge.bench.server import command
 from liftbridge.broker.app import Addresses
 from liftbridge.broker.config import load
 from liftbridge.cli.flags import parse_flags
-from liftbridge.cli.server import run_server
+from liftbridge.cli.servers.server import run_server
 
 WORKLOADS = by_name("ingest", "publish", "subscribe", "e2e", "mixed")
 BOUNDS_MS = (1.0, 2.0, 5.0, 10.0)

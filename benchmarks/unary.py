@@ -23,12 +23,12 @@ from pathlib import Path
 import trio
 from tables import machine_line, spread, table
 
-from liftbridge import http2
 from liftbridge.bench import machine
 from liftbridge.bench.cpu import CpuMeter
 from liftbridge.bench.server import ServerUnderTest, own_server
 from liftbridge.bench.streams import connect
 from liftbridge.proto import api_pb2
+from liftbridge.protocol import http2
 
 PATH = "/proto.API/Publish"
 HEADERS = (":path", PATH), (":authority", "bench"), ("te", "trailers"), ("content-type", "application/grpc")

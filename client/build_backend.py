@@ -5,7 +5,7 @@ So this backend copies the project and the client's files into a temporary direc
 there. The files are `liftbridge.client` and the shared modules that it imports. A source distribution has
 them already.
 
-Tests: tests/packaging/test_client_distribution.py.
+Tests: tests/system/packaging/test_client_distribution.py.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any
 
 PROJECT = Path(__file__).resolve().parent
 PACKAGE = PROJECT.parent / "src" / "liftbridge"
+SHARED = ("protocol", "proto", "util")
 
 
 def imports_of(file: Path) -> Iterator[str]:
@@ -35,9 +36,10 @@ def imports_of(file: Path) -> Iterator[str]:
 
 def source_files() -> set[Path]:
     """Return the files of the distribution."""
-    shared = {f"liftbridge.{file.stem}": file for file in PACKAGE.glob("*.py")}
-    shared |= {f"liftbridge.proto.{file.stem}": file for file in PACKAGE.glob("proto/*.py")}
-    pending = [PACKAGE / "__init__.py", PACKAGE / "proto" / "__init__.py", *PACKAGE.glob("client/**/*.py")]
+    shared = {
+        f"liftbridge.{name}.{file.stem}": file for name in SHARED for file in PACKAGE.glob(f"{name}/*.py")
+    }
+    pending = [*(PACKAGE / name / "__init__.py" for name in ("", *SHARED)), *PACKAGE.glob("client/**/*.py")]
     found: set[Path] = set()
     while pending:
         if (file := pending.pop()) not in found:

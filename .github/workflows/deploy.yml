@@ -4,7 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-    paths: ["deploy/**", "tests/deploy/**", "src/liftbridge/obs/**", pyproject.toml, ".github/workflows/**"]
+    paths: ["deploy/**", "tests/system/deploy/**", "src/liftbridge/broker/obs/**", pyproject.toml, ".github/workflows/**"]
 
 permissions:
   contents: read

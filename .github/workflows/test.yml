@@ -78,7 +78,7 @@ jobs:
           python-version: "3.11"
       - run: pip install uv && uv venv
       - run: uv pip install --resolution lowest-direct --editable . --group test
-      - run: .venv/bin/python -m pytest tests/nats/test_nats_connection.py tests/client/test_client_calls.py
+      - run: .venv/bin/python -m pytest tests/net/nats/test_nats_connection.py tests/client/test_client_calls.py
 
   chaos:
     name: servers under faults

@@ -2,7 +2,7 @@
 
 People import that file into Grafana. Change it here, because a dashboard repeats itself a lot.
 
-Tests: tests/deploy/test_deploy_monitoring.py.
+Tests: tests/system/deploy/test_deploy_monitoring.py.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ cdef enum:
     ATTRIBUTE_IDS = 128  # BATCH_IDS
     NEW_ID = -1
     NO_ID = -2
-    NUMBER_NEXT = -1  # as in native/producers.h
+    NUMBER_NEXT = -1  # as in native/log/producers.h
     NUMBER_PASSED = -3
     NUMBER_UNKNOWN = -4
 

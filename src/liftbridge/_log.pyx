@@ -2,7 +2,7 @@
 """The C core of the commit log: appends batches, and reads them as gRPC messages.
 
 Python decides when to append, read and sync. All work per message is here, and the GIL is released during system
-calls and long loops. `native/batch.h` documents the format of batches and records.
+calls and long loops. `native/shared/batch.h` documents the format of batches and records.
 
 Invariants:
 
@@ -26,14 +26,14 @@ from posix.unistd cimport close
 import os
 import threading
 
-cdef extern from "native/crc32c.h" nogil:
+cdef extern from "native/shared/crc32c.h" nogil:
     const char* crc32c_chosen_name
     void crc32c_init()
     uint32_t crc32c_any(uint32_t crc, const uint8_t* data, size_t length)
     uint32_t crc32c_by_table(uint32_t crc, const uint8_t* data, size_t length)
     uint64_t c_xxh64 "xxh64"(const uint8_t* data, size_t length)
 
-cdef extern from "native/clock.h" nogil:
+cdef extern from "native/shared/clock.h" nogil:
     const int CLOCK_ERRORS_MAX
     const int64_t CLOCK_TOLERANCE
 
@@ -48,7 +48,7 @@ cdef extern from "native/clock.h" nogil:
 
     int64_t clock_stored(const clock_errors* clock, int64_t timestamp, int64_t bound)
 
-cdef extern from "native/batch.h" nogil:
+cdef extern from "native/shared/batch.h" nogil:
     const uint32_t BATCH_HEADER
     const uint32_t BATCH_MAX
     const uint16_t BATCH_CODEC
@@ -114,9 +114,9 @@ cdef extern from "native/batch.h" nogil:
     int64_t batch_last_expiry(
         const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound)
 
-include "native/filter_rules.pxi"
+include "native/shared/filter_rules.pxi"
 
-cdef extern from "native/filter.h" nogil:
+cdef extern from "native/log/filter.h" nogil:
     const size_t FILTER_WORK
 
     ctypedef struct record_filter:
@@ -132,7 +132,7 @@ cdef extern from "native/filter.h" nogil:
 
     int64_t record_timestamp(const record_ref* ref)
 
-cdef extern from "native/segment.h" nogil:
+cdef extern from "native/log/segment.h" nogil:
     const size_t WINDOW_AHEAD
 
     ctypedef struct window
@@ -464,9 +464,9 @@ cdef bytes decode_body(codec, const uint8_t* batch, const batch_info* info):
     )
 
 
-include "native/log_filter.pxi"
-include "native/log_known.pxi"
-include "native/log_received.pxi"
+include "native/log/filter.pxi"
+include "native/log/known.pxi"
+include "native/log/received.pxi"
 
 
 cdef struct index_entry:
@@ -1588,9 +1588,9 @@ cdef class Segment:
             free(w.data)
 
 
-include "native/log_append.pxi"
-include "native/log_compact.pxi"
-include "native/log_digest.pxi"
-include "native/log_original.pxi"
-include "native/log_summary.pxi"
-include "native/log_sync.pxi"
+include "native/log/append.pxi"
+include "native/log/compact.pxi"
+include "native/log/digest.pxi"
+include "native/log/original.pxi"
+include "native/log/summary.pxi"
+include "native/log/sync.pxi"

@@ -4,7 +4,8 @@ pytest imports this package at each start, in every project that has Liftbridge 
 nothing, and lies outside of the package `liftbridge`: coverage measures only what is imported after its own
 start.
 
-docs/client.md shows the use. `liftbridge.testing` does the work. Tests: tests/testing/test_pytest_plugin.py.
+docs/guides/client.md shows the use. `liftbridge.testing` does the work. Tests:
+tests/testing/test_pytest_plugin.py.
 """
 
 from __future__ import annotations

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from liftbridge.bench import disk, machine, main, messages, publish, report
 from liftbridge.bench.cpu import CpuMeter
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.progress import ProgressBar
 from liftbridge.bench.server import address
+from liftbridge.util.progress import ProgressBar
 
 FIGURES = (report.Figure("speed", "messages/s"), report.Figure("cpu", "CPU us", 3))
 

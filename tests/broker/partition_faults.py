@@ -39,9 +39,9 @@ from liftbridge.broker.partition_health import Fault
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.parts import Parts
+from liftbridge.core.metadata.broker_operations import WithdrawReplicas
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange, Mode
 from liftbridge.log.encryption_keys import VARIABLE
-from liftbridge.metadata.broker_operations import WithdrawReplicas
-from liftbridge.metadata.replica_operations import ChangeLeaders, LeaderChange, Mode
 from liftbridge.proto import api_pb2
 
 T = TypeVar("T")

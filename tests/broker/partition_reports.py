@@ -12,14 +12,14 @@ import trio
 from calls import TIMEOUT
 from partition_faults import Scene
 
-from liftbridge.cli import cluster_status
-from liftbridge.cli.stream_contents import partitions_of, problem_of, state_of
+from liftbridge.broker.obs.endpoint import Endpoint
+from liftbridge.broker.obs.metrics import collect
+from liftbridge.broker.obs.stalls import Stalls
+from liftbridge.cli.clusters import status as cluster_status
+from liftbridge.cli.streams.contents import partitions_of, problem_of, state_of
 from liftbridge.client import ClusterStatus, Options, PartitionInfo, StreamInfo
-from liftbridge.client.cluster import Cluster
+from liftbridge.client._cluster.cluster import Cluster
 from liftbridge.client.values import EventTimestamps
-from liftbridge.obs.endpoint import Endpoint
-from liftbridge.obs.metrics import collect
-from liftbridge.obs.stalls import Stalls
 
 
 class _Through:

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from liftbridge.broker.partition_health import Cause, log_problem, metadata_problem
-from liftbridge.metadata.model import Partition, Stream, StreamSettings
+from liftbridge.core.metadata.model import Partition, Stream, StreamSettings
 
 
 @pytest.mark.parametrize(

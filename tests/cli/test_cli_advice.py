@@ -14,9 +14,9 @@ from secured import locked_pair
 import liftbridge
 import liftbridge.client as lc
 from liftbridge.cli import main
-from liftbridge.cli.exits import Exit, explain
+from liftbridge.cli.common.exits import Exit, explain
 from liftbridge.cli.flags import COMMANDS
-from liftbridge.client.routing import NoLeaderError
+from liftbridge.client._connections.routing import NoLeaderError
 
 START = "start a server with `liftbridge dev`"
 

@@ -13,8 +13,8 @@ from cli_support import cli, environment, started
 from harness import Server
 from servers import Servers, described, values
 
-from liftbridge.private_files import open_private
 from liftbridge.proto import api_pb2
+from liftbridge.util.private_files import open_private
 
 
 def told(message):

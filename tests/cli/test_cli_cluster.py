@@ -10,8 +10,8 @@ from cli_support import NOBODY, cli, on_terminal, started
 from servers import Servers, described, until, values
 
 from liftbridge import __version__
-from liftbridge.cli.cluster_moves import moves_in
-from liftbridge.cli.exits import CommandError, Exit
+from liftbridge.cli.clusters.moves import moves_in
+from liftbridge.cli.common.exits import CommandError, Exit
 from liftbridge.proto import api_pb2
 
 

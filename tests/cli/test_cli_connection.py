@@ -16,9 +16,9 @@ from cli_support import COMMAND, NOBODY, cli, environment, on_terminal
 from harness import Server, freeze
 from secured import Files
 
-from liftbridge.cli import context_file
-from liftbridge.cli.context_file import Contexts
-from liftbridge.cli.exits import CommandError
+from liftbridge.cli.common import context_file
+from liftbridge.cli.common.context_file import Contexts
+from liftbridge.cli.common.exits import CommandError
 
 TALKING = [
     ("stream", "list"),

@@ -8,8 +8,8 @@ from harness import Nats, Server
 from ports import free_port
 from test_cli_dev import Dev
 
-from liftbridge.cli.dev_nats import running_nats
-from liftbridge.cli.exits import CommandError
+from liftbridge.cli.common.exits import CommandError
+from liftbridge.cli.servers.dev_nats import running_nats
 
 NAMESPACE = "liftbridge-default"
 

@@ -9,7 +9,7 @@ from cli_support import cli, line_of, on_terminal, started
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.cli.group_members import describe_groups, list_groups
+from liftbridge.cli.consumers.group_members import describe_groups, list_groups
 from liftbridge.proto import api_pb2
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from liftbridge.cli.parsing import Parser, suggestion
+from liftbridge.cli.common.parsing import Parser, suggestion
 
 
 @pytest.fixture

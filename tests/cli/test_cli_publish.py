@@ -12,7 +12,7 @@ from calls import NatsClient, create, fresh, partition_metadata, publish, read, 
 from cli_support import NOBODY, cli, line_of, on_terminal, started
 from harness import freeze
 
-from liftbridge.cli.publish_input import Defaults, spellings
+from liftbridge.cli.publishing.input_formats import Defaults, spellings
 
 MANY = 100_000
 
@@ -298,7 +298,7 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("{", "docs/cli.md"),
+        ("{", "docs/guides/cli.md"),
         ("[1]", "no JSON object"),
         ("{}", "there is no value"),
         ('{"value": 1}', "value must be a text"),
@@ -307,8 +307,8 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
         ('{"value": "x", "partition": -1}', "no partition"),
         ('{"value": "x", "headers": {"a": 1}}', "header 'a'"),
         ('{"value": "x", "headers": []}', "headers must be an object"),
-        ('{"value": "\\ud800"}', "docs/cli.md"),
-        ("[" * 100_000, "docs/cli.md"),
+        ('{"value": "\\ud800"}', "docs/guides/cli.md"),
+        ("[" * 100_000, "docs/guides/cli.md"),
     ],
 )
 def test_invalid_json_message_is_rejected(shared, stubs, line, text):

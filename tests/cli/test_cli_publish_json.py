@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from liftbridge.cli.publish_json import JsonReader
+from liftbridge.cli.publishing.json_input import JsonReader
 
 VALUES = [{"value": "a", "headers": {"x": "[,]"}}, {"value": "ü\n\"'", "partition": 10}, {"value": ""}]
 FORMS = {

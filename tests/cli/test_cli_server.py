@@ -6,7 +6,7 @@ import sys
 PROGRAM = """
 import gc, os, signal, sys
 from liftbridge.broker.config import load
-from liftbridge.cli.server import run_server
+from liftbridge.cli.servers.server import run_server
 
 def started(addresses):
     print(gc.get_freeze_count(), len(gc.get_objects()), flush=True)

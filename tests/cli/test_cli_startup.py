@@ -17,7 +17,7 @@ SLOW = (
     "google.protobuf",
     "importlib.metadata",
     "liftbridge._log",
-    "liftbridge._wire",
+    "liftbridge.native._wire",
     "ssl",
     "trio",
 )

@@ -6,8 +6,8 @@ import pytest
 from calls import create, publish, publish_many, read_all
 from cli_support import cli, on_terminal
 
-from liftbridge.cli.stream_settings import duration_text, size_text
-from liftbridge.cli.values import duration, size
+from liftbridge.cli.common.values import duration, size
+from liftbridge.cli.streams.settings import duration_text, size_text
 from liftbridge.proto import api_pb2
 
 

@@ -4,8 +4,8 @@ import codecs
 
 import pytest
 
-from liftbridge.cli.exits import CommandError
-from liftbridge.cli.text_input import Utf8, known_encoding, not_utf8
+from liftbridge.cli.common.exits import CommandError
+from liftbridge.cli.publishing.text_input import Utf8, known_encoding, not_utf8
 
 TEXT = "Zürich:1\nключ:2\n🙂:3\n"
 

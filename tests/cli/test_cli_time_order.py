@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack, aclosing
 
 import pytest
 
-from liftbridge.cli.time_order import begin_of_newest, in_time_order
+from liftbridge.cli.reading.time_order import begin_of_newest, in_time_order
 from liftbridge.client import Message
 
 

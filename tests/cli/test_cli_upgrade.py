@@ -1,6 +1,6 @@
 """The end of an upgrade: what finishes it, what holds it, and what the previous release does afterwards.
 
-tests/clustering/test_rollback.py does that with three servers under load.
+tests/system/clustering/test_rollback.py does that with three servers under load.
 """
 
 from __future__ import annotations

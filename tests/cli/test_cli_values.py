@@ -4,8 +4,8 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 
-from liftbridge.cli.output import bytes_as_text, plain, time_as_text
-from liftbridge.cli.values import (
+from liftbridge.cli.common.output import bytes_as_text, plain, time_as_text
+from liftbridge.cli.common.values import (
     duration,
     header,
     moment,

@@ -15,8 +15,8 @@ from client_support import both_backends, run, take
 from harness import Server, freeze
 
 import liftbridge.client as lc
-from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import message_frame
 
 
 @pytest.fixture(scope="module")

@@ -16,9 +16,9 @@ import pytest
 from client_support import both_backends, in_thread, run
 
 import liftbridge.client as lc
-from liftbridge import http2
-from liftbridge.client.connection import open_connection
-from liftbridge.client.header_blocks import BlockDecoder
+from liftbridge.client._connections.connection import open_connection
+from liftbridge.client._connections.header_blocks import BlockDecoder
+from liftbridge.protocol import http2
 
 OK = b"\x88\x0f\x10\x10application/grpc"  # :status 200 and the content type, as literals
 TRAILERS_OK = b"\x00\x0bgrpc-status\x010"

@@ -1,4 +1,4 @@
-"""The examples of docs/client.md run unchanged."""
+"""The examples of docs/guides/client.md run unchanged."""
 
 import re
 import signal
@@ -15,7 +15,7 @@ from harness import Server
 
 import liftbridge.client as lc
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "client.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "guides" / "client.md"
 # The way to a chart is one program, which tests/tables/test_tables_docs.py runs.
 TEXT = re.sub(r"(?s)\n## From a stream to a chart\n.*?(?=\n## )", "", DOCUMENT.read_text(encoding="utf-8"))
 BLOCKS = re.findall(r"^```python\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)

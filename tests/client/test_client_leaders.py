@@ -17,7 +17,7 @@ from relay import Relay
 from servers import NO_FAILOVER, Servers
 
 import liftbridge.client as lc
-from liftbridge.client import leaders
+from liftbridge.client._connections import leaders
 
 # No timeout of an ack or of a connection helps: a client that waits for one fails the test.
 PATIENT = lc.Options(ack_timeout=10 * TIMEOUT, retry_timeout=10 * TIMEOUT, connect_timeout=10 * TIMEOUT)

@@ -11,7 +11,7 @@ from client_support import both_backends, run
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.client.background import Background, Job
+from liftbridge.client._util.background import Background, Job
 
 
 @pytest.fixture(scope="module")

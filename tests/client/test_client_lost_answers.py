@@ -11,7 +11,7 @@ from relay import Relay
 from waiting import until
 
 import liftbridge.client as lc
-from liftbridge.client.routing import Router
+from liftbridge.client._connections.routing import Router
 from liftbridge.proto import api_pb2
 
 # What is lost is told by the connection that breaks, not by a time-out.

@@ -18,10 +18,10 @@ def run(code):
 
 def test_servers_load_only_the_connection():
     run(
-        "import sys, liftbridge.client.connection\n"
-        "assert 'liftbridge.client.subscription' not in sys.modules\n"
+        "import sys, liftbridge.client._connections.connection\n"
+        "assert 'liftbridge.client._subscribe.subscription' not in sys.modules\n"
         "from liftbridge.client import Subscription, connect\n"
-        "assert 'liftbridge.client.subscription' in sys.modules"
+        "assert 'liftbridge.client._subscribe.subscription' in sys.modules"
     )
 
 

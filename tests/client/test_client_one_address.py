@@ -21,7 +21,7 @@ from relay import Relay
 from servers import NO_FAILOVER, Servers, described, until
 
 import liftbridge.client as lc
-from liftbridge.client import relays
+from liftbridge.client._connections import relays
 from liftbridge.proto import api_pb2
 
 NAMES = "s0", "s1", "s2"

@@ -17,7 +17,7 @@ from servers import until
 
 import liftbridge.client as lc
 from liftbridge.client import sync
-from liftbridge.client.queues import outcomes, working
+from liftbridge.client._queues import outcomes, working
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup

@@ -1,4 +1,4 @@
-"""Workers as processes: signals, jobs that kill them, and docs/queues.md as it is written."""
+"""Workers as processes: signals, jobs that kill them, and docs/guides/queues.md as it is written."""
 
 import contextlib
 import os
@@ -18,7 +18,7 @@ from servers import until
 
 from liftbridge.client import sync
 
-PAGE = (Path(__file__).parents[2] / "docs" / "queues.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "guides" / "queues.md").read_text(encoding="utf-8")
 # A job prints its value, and lasts until the test sends a line.
 WORKER = """
 import sys
@@ -218,7 +218,7 @@ def follow(text, address, folder):
 
 
 def test_page_leads_to_running_workers(tmp_path):
-    # tests/packaging installs the package, and the server needs ports that are free.
+    # tests/system/packaging installs the package, and the server needs ports that are free.
     text = PAGE.replace("$ pip install .\n$ liftbridge dev\nliftbridge is up\n", "")
     text = re.sub(r"### taskiq.*?\n## ", "## ", text, flags=re.DOTALL)
     port = free_port()

@@ -12,7 +12,7 @@ from harness import Server
 from secured import MODEL, Files, locked_pair
 
 import liftbridge.client as lc
-from liftbridge import tokens
+from liftbridge.broker.authz import token_file as tokens
 from liftbridge.client import sync
 
 ACTIONS = (

@@ -10,9 +10,10 @@ from client_support import both_backends, run, take
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.client import durations, sync, values
-from liftbridge.client.cluster_streams import requested
-from liftbridge.stream_settings import SETTINGS
+from liftbridge.client import sync, values
+from liftbridge.client._cluster.streams import requested
+from liftbridge.client._util import durations
+from liftbridge.protocol.stream_settings import SETTINGS
 
 DURATIONS = [name for name, setting in SETTINGS.items() if setting.kind == "duration"]
 

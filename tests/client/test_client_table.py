@@ -22,7 +22,7 @@ from table_support import offsets, orders, polars, publish, read, rows, subscrib
 import liftbridge.client as lc
 from liftbridge import tables
 from liftbridge.client import sync
-from liftbridge.client.table_server import AT_ONCE
+from liftbridge.client._tables.server import AT_ONCE
 
 COLUMNS = ["partition", "offset", "timestamp", "subject", "key", "value", "headers"]
 
@@ -209,7 +209,9 @@ def test_column_without_a_value_in_the_first_rows_has_plain_values(client, monke
     chosen = ["code", "off", "tags"]
     assert polars.DataFrame(client.table(name, value="json", columns=chosen)).row(-1) == ("Aä", 5, ["x"])
     assert polars.DataFrame(client.table(name, value="json", columns=["new"])).row(-1) == (True,)
-    monkeypatch.setattr("liftbridge.client.table.Table._read_ahead", lambda *_: False)  # it is further away
+    monkeypatch.setattr(
+        "liftbridge.client._tables.table.Table._read_ahead", lambda *_: False
+    )  # it is further away
     assert polars.DataFrame(client.table(name, value="json", columns=chosen)).row(-1) == ("Aä", "5", ["x"])
 
 
@@ -320,7 +322,7 @@ import sys
 from liftbridge.client.sync import connect
 client = connect({server.address!r})
 loaded = [name for name in sys.modules if "liftbridge" in name and "table" in name]
-assert loaded == ["liftbridge.client.table_call"]
+assert loaded == ["liftbridge.client._tables.call"]
 sys.modules["pyarrow"] = None
 import duckdb, polars
 sales = client.table({shop!r}, value="json")

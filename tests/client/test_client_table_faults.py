@@ -17,7 +17,7 @@ from table_support import offsets, polars, publish, read
 
 import liftbridge.client as lc
 from liftbridge.client import sync
-from liftbridge.client.table import TableError
+from liftbridge.client._tables.table import TableError
 
 COUNT = 400
 VALUES = [bytes(100_000)] * COUNT  # several batches, and more than a scan reads ahead
@@ -87,8 +87,8 @@ def test_error_half_way_reaches_the_reader(server, large, query, raised):
 
 
 def test_readers_take_the_empty_batches_of_a_query_that_waits(client, large, monkeypatch):
-    monkeypatch.setattr("liftbridge.client.table.BATCH_SECONDS", 0.001)
-    monkeypatch.setattr("liftbridge.client.table_server.BATCH_SECONDS", 0.001)
+    monkeypatch.setattr("liftbridge.client._tables.table.BATCH_SECONDS", 0.001)
+    monkeypatch.setattr("liftbridge.client._tables.server.BATCH_SECONDS", 0.001)
     slow = client.table(large, start=COUNT - 30, columns=["offset", "headers"])
     nothing = client.table(large, keys=[b"absent"])
     assert {len(batch) for batch in pa.RecordBatchReader.from_stream(nothing)} == {0}

@@ -18,7 +18,7 @@ finally:
 """
 PROGRAM = """
 import asyncio, signal, sys, time, trio
-from liftbridge.termination import interrupt_on_sigterm
+from liftbridge.util.termination import interrupt_on_sigterm
 
 async def main(sleep):
     try:

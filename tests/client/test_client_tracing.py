@@ -24,7 +24,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from queue_support import filled
 
 import liftbridge.client as lc
-from liftbridge.client import spans, sync
+from liftbridge.client import sync
+from liftbridge.client._tracing import spans
 
 FOREIGN = 0x0AF7651916CD43DD8448EB211C80319C
 TRACEPARENT = f"00-{FOREIGN:032x}-b7ad6b7169203331-01"
@@ -375,7 +376,7 @@ def test_option_switches_it_off(shared, stubs, traces):
 
 
 def test_documented_program_prints_one_trace(shared):
-    page = (Path(__file__).parents[2] / "docs" / "tracing.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "guides" / "tracing.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     command = [sys.executable, "-c", code.replace("127.0.0.1:9292", shared.address)]
     printed = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
@@ -398,7 +399,7 @@ with sync.connect(sys.argv[1]) as client:
             with sync.process_span(message):
                 assert set(message.headers) == {{"subject", "reply"}}, message
 assert before == {{name for name in sys.modules if name.startswith("opentelemetry")}}
-assert "liftbridge.client.spans" not in sys.modules
+assert "liftbridge.client._tracing.spans" not in sys.modules
 print(bool(before))
 """
 

@@ -11,10 +11,10 @@ import trustme
 from client_support import both_backends, in_thread, run
 
 import liftbridge.client as lc
-from liftbridge import http2
-from liftbridge.client import transport as transports
-from liftbridge.client.connection import Connection, open_connection
-from liftbridge.client.transport import SocketTransport, connect_socket
+from liftbridge.client._connections import transport as transports
+from liftbridge.client._connections.connection import Connection, open_connection
+from liftbridge.client._connections.transport import SocketTransport, connect_socket
+from liftbridge.protocol import http2
 
 with_and_without_tls = pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 

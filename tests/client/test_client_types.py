@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 import liftbridge
-from liftbridge.client import Client, publish_arguments
+from liftbridge.client import Client
+from liftbridge.client._publish import arguments as publish_arguments
 
 ROOT = Path(__file__).parents[2]
-PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))) if page.exists()]
+PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if page.exists()]
 # What the text around a fragment provides.
 CONTEXT = {
     "tables": """

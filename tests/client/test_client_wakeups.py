@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 from client_support import both_backends, run
 
-from liftbridge.client.wakeups import Wakeup
+from liftbridge.client._util.wakeups import Wakeup
 
 
 @both_backends

@@ -2,8 +2,8 @@
 
 import pytest
 
-from liftbridge.client.queues.credit import Credit
-from liftbridge.client.queues.holdings import Holdings, Result
+from liftbridge.client._queues.credit import Credit
+from liftbridge.client._queues.holdings import Holdings, Result
 from liftbridge.proto import queue_pb2 as pb
 
 

@@ -19,7 +19,8 @@ from client_support import both_backends, run
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.client import sync, sync_loop
+from liftbridge.client import sync
+from liftbridge.client._sync import loop as sync_loop
 
 CLASSES = ["Client", "Cluster", "Publisher", "PublishFuture", "Subscription", "Consumer", "Queue", "Job"]
 # What the client's own tasks and the command line call.
@@ -68,7 +69,7 @@ def parameters(function):
 
 
 def test_both_clients_have_the_same_names():
-    assert set(sync.__all__) == set(lc.__all__), "add the name to src/liftbridge/client/shared_names.py"
+    assert set(sync.__all__) == set(lc.__all__), "add the name to src/liftbridge/client/_shared_names.py"
     ours = {name for name in lc.__all__ if getattr(sync, name) is not getattr(lc, name)}
     assert ours == {"connect", *CLASSES}
 
@@ -77,7 +78,7 @@ def test_both_clients_have_the_same_names():
 def test_classes_have_the_same_methods(name):
     expected, found = public(getattr(lc, name)), public(getattr(sync, name))
     wanted = expected.keys() - INTERNAL.get(name, set()) | ADDED.get(name, set())
-    assert found.keys() == wanted, "add the method to src/liftbridge/client/sync_client.py"
+    assert found.keys() == wanted, "add the method to src/liftbridge/client/_sync/client.py"
     for method in found.keys() & expected.keys():
         if expected[method] is None:
             continue

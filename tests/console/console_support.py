@@ -12,7 +12,7 @@ from typing import Any
 from harness import start_command
 from starlette.testclient import TestClient
 
-from liftbridge.cli.session import Target
+from liftbridge.cli.common.session import Target
 from liftbridge.client import BrokerState, BrokerStatus
 from liftbridge.console.app import Settings, make_app
 from liftbridge.console.watch import Watch

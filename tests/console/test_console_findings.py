@@ -6,7 +6,7 @@ import pytest
 from console_support import server_status as server
 
 from liftbridge.client import BrokerState, BrokerStatus, ClusterStatus, Metadata, PartitionStatus, Problem
-from liftbridge.client.cluster_upgrades import UpgradeStatus
+from liftbridge.client._cluster.upgrades import UpgradeStatus
 from liftbridge.console.findings import findings_of, level_of
 from liftbridge.console.snapshot import Snapshot
 

@@ -7,7 +7,7 @@ import httpx2 as httpx
 from calls import TIMEOUT, create, publish, until
 from console_support import OURS, started
 
-from liftbridge import tokens
+from liftbridge.broker.authz import token_file as tokens
 from liftbridge.console.tail import BATCH_MESSAGES, LiveViews
 
 PASSWORD = "correct horse battery"

@@ -12,9 +12,9 @@ from calls import TIMEOUT, create, publish, until
 from console_support import OURS, environment, nobody, started
 from harness import run_command
 
-from liftbridge import tokens
-from liftbridge.cli.dev_servers import start_beside
-from liftbridge.cli.exits import CommandError
+from liftbridge.broker.authz import token_file as tokens
+from liftbridge.cli.common.exits import CommandError
+from liftbridge.cli.servers.dev_servers import start_beside
 from liftbridge.console.serving import Options, Place, login_of, place_of, url_of
 
 

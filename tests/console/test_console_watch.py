@@ -7,7 +7,7 @@ import trio
 from calls import create, publish
 from console_support import server_status as server
 
-from liftbridge.cli.session import Target
+from liftbridge.cli.common.session import Target
 from liftbridge.client import ClusterStatus, Metadata, PartitionInfo, Problem, StreamInfo
 from liftbridge.client.values import EventTimestamps
 from liftbridge.console import watch as watching

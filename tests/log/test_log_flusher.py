@@ -11,8 +11,8 @@ from test_log_failures import descriptor_replaced
 from liftbridge.log import Flusher, LogFailedError
 from liftbridge.log.flusher import MAX_LOGS
 from liftbridge.log.open_files import OpenFiles
-from liftbridge.poller import POSSIBLE
-from liftbridge.sockets import Turn
+from liftbridge.net.poller import POSSIBLE
+from liftbridge.net.sockets import Turn
 
 
 class Waiter:

@@ -49,7 +49,7 @@ def test_log_recovers_after_a_kill_at_any_moment(tmp_path):
     synced = 0
     for _ in range(6):
         writer = subprocess.Popen(
-            [sys.executable, "-c", WRITER, str(directory), str(Path(__file__).parents[1])],
+            [sys.executable, "-c", WRITER, str(directory), str(Path(__file__).parents[1] / "support")],
             stdout=subprocess.PIPE,
             text=True,
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from liftbridge._wire import SendBuffer, Turn
+from liftbridge.native._wire import SendBuffer, Turn
 
 
 def upstream(max_message=1 << 20, is_open=True):

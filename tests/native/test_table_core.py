@@ -17,13 +17,13 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from liftbridge._table import FilterRules, Rows, Span, frames_of_backup, stream_capsule
-from liftbridge.client.table_columns import Column, columns_of, of_schema
-from liftbridge.client.table_inference import Shape
+from liftbridge.client._tables.columns import Column, columns_of, of_schema
+from liftbridge.client._tables.inference import Shape
 from liftbridge.client.values import nanoseconds_of
-from liftbridge.grpc_messages import message_frame
-from liftbridge.metadata.recorded_subjects import matches
+from liftbridge.core.metadata.recorded_subjects import matches
+from liftbridge.native._table import FilterRules, Rows, Span, frames_of_backup, stream_capsule
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.grpc_messages import message_frame
 
 seeded = settings(derandomize=True, deadline=None, max_examples=150)
 

@@ -4,7 +4,8 @@ import re
 
 import pytest
 
-from liftbridge._wire import (
+from liftbridge.log import BatchBuilder
+from liftbridge.native._wire import (
     MAX_UNCONFIRMED_BYTES,
     AckRouter,
     CopyQueue,
@@ -17,9 +18,8 @@ from liftbridge._wire import (
     Turn,
     copy_mark,
 )
-from liftbridge.grpc_messages import message_frame
-from liftbridge.log import BatchBuilder
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import message_frame
 
 FUTURE = 1 << 62  # so that no path is idle
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from liftbridge import http2
-from liftbridge._wire import InboundStream, RequestReader, whole_messages
+from liftbridge.native._wire import InboundStream, RequestReader, whole_messages
+from liftbridge.protocol import http2
 
 LARGEST = 50
 WINDOW = 80

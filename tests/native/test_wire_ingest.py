@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from liftbridge._log import BatchBuilder, crc32c
-from liftbridge._wire import (
+from liftbridge.log import Log, LogOptions
+from liftbridge.native._wire import (
     AckRouter,
     CollectingSink,
     NatsParser,
@@ -19,7 +20,6 @@ from liftbridge._wire import (
     encode_publish_envelope,
     message_prefix,
 )
-from liftbridge.log import Log, LogOptions
 from liftbridge.proto import api_pb2
 
 NOW = 1_790_000_000_000_000_000

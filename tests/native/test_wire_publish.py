@@ -7,7 +7,7 @@ from callers import Caller, upstream
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from liftbridge._wire import (
+from liftbridge.native._wire import (
     AckRouter,
     Buckets,
     Meter,

@@ -22,7 +22,7 @@ from waiting import until_async
 
 from liftbridge.nats import embedded
 from liftbridge.nats.embedded import EmbeddedNats, EmbeddedNatsError, find_nats_server
-from liftbridge.nats.transport import NatsCredentials
+from liftbridge.net.nats.transport import NatsCredentials
 
 LOG = logging.getLogger("test.nats.server")
 

@@ -3,7 +3,7 @@
 `break_rule` replaces one function, or the messages and times that it gets, in the running process. So a rule
 stays broken in the same way when the code of the product is written differently.
 
-docs/replication.md lists the failures of the original server (W-R..) that some of these bring back.
+docs/internals/replication.md lists the failures of the original server (W-R..) that some of these bring back.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from liftbridge.metadata import comparison, elections, replicas
-from liftbridge.metadata.broker_operations import Ended
-from liftbridge.metadata.controller_decisions import Control
-from liftbridge.metadata.replica_operations import IsrChange
-from liftbridge.queues import stored
-from liftbridge.queues.core import Queue
-from liftbridge.queues.table import QueueTable
-from liftbridge.raft import quorum
-from liftbridge.raft.core import Raft
-from liftbridge.raft.entries import Log
-from liftbridge.raft.leader import Leadership
-from liftbridge.raft.messages import Append, AppendReply, SnapshotReply, VoteReply, VoteRequest
-from liftbridge.raft.snapshot_receiver import SnapshotReceiver
-from liftbridge.replication import leader
-from liftbridge.replication.follower import Follower, sessions_of
-from liftbridge.replication.isr import Basis, InSync
-from liftbridge.replication.leader import Leader
-from liftbridge.replication.progress import Progress
-from liftbridge.sim import cluster_replica
-from liftbridge.sim.cluster_messages import OUT_OF_ORDER, Ack
-from liftbridge.sim.cluster_publishers import LaneProducer
-from liftbridge.sim.cluster_replica import Replica
-from liftbridge.sim.known_messages import GAP, NEXT, MessageIds, Place, Producers
+from liftbridge.core.metadata import comparison, elections, replicas
+from liftbridge.core.metadata.broker_operations import Ended
+from liftbridge.core.metadata.controller_decisions import Control
+from liftbridge.core.metadata.replica_operations import IsrChange
+from liftbridge.core.queues import stored
+from liftbridge.core.queues.core import Queue
+from liftbridge.core.queues.table import QueueTable
+from liftbridge.core.raft import quorum
+from liftbridge.core.raft.core import Raft
+from liftbridge.core.raft.entries import Log
+from liftbridge.core.raft.leader import Leadership
+from liftbridge.core.raft.messages import Append, AppendReply, SnapshotReply, VoteReply, VoteRequest
+from liftbridge.core.raft.snapshot_receiver import SnapshotReceiver
+from liftbridge.core.replication import leader
+from liftbridge.core.replication.follower import Follower, sessions_of
+from liftbridge.core.replication.isr import Basis, InSync
+from liftbridge.core.replication.leader import Leader
+from liftbridge.core.replication.progress import Progress
+from liftbridge.sim.cluster import replica as cluster_replica
+from liftbridge.sim.cluster.known_messages import GAP, NEXT, MessageIds, Place, Producers
+from liftbridge.sim.cluster.messages import OUT_OF_ORDER, Ack
+from liftbridge.sim.cluster.publishers import LaneProducer
+from liftbridge.sim.cluster.replica import Replica
 
 
 @dataclass(frozen=True)

@@ -9,12 +9,12 @@ import sys
 import pytest
 from rounds import soak
 
-from liftbridge.metadata.controller_decisions import Control
-from liftbridge.replication.follower import Follower
-from liftbridge.replication.leader import Leader
-from liftbridge.sim.cluster import PROFILES, TURNS, run
-from liftbridge.sim.cluster_faults import Faults
-from liftbridge.sim.cluster_plots import PLOTS
+from liftbridge.core.metadata.controller_decisions import Control
+from liftbridge.core.replication.follower import Follower
+from liftbridge.core.replication.leader import Leader
+from liftbridge.sim.cluster.cluster import PROFILES, TURNS, run
+from liftbridge.sim.cluster.faults import Faults
+from liftbridge.sim.cluster.plots import PLOTS
 from liftbridge.sim.seeds import Sum, profile_of, runs
 
 SEEDS = soak(6, 12)  # in a part
@@ -71,7 +71,7 @@ def test_seed_reproduces_a_run(profile):
 
 def test_run_is_equal_in_every_process():
     program = (
-        "from liftbridge.sim.cluster import run\n"
+        "from liftbridge.sim.cluster.cluster import run\n"
         "print([run(seed, 'everything', digest=True).digest for seed in range(3)])"
     )
     seen = set()

@@ -10,12 +10,12 @@ from random import Random
 import pytest
 from rounds import soak
 
-from liftbridge.raft import Entry, EntryKind, Members, Raft, Ready, Snapshot, SnapshotMeta
-from liftbridge.sim.consensus import PROFILES, run
+from liftbridge.core.raft import Entry, EntryKind, Members, Raft, Ready, Snapshot, SnapshotMeta
 from liftbridge.sim.disk import Disk, Speed
-from liftbridge.sim.raft_faults import Faults
-from liftbridge.sim.raft_host import Host
-from liftbridge.sim.raft_storage import Storage
+from liftbridge.sim.raft.consensus import PROFILES, run
+from liftbridge.sim.raft.faults import Faults
+from liftbridge.sim.raft.host import Host
+from liftbridge.sim.raft.storage import Storage
 from liftbridge.sim.scheduler import SECOND, Scheduler
 from liftbridge.sim.seeds import Sum, profile_of, runs
 
@@ -50,7 +50,7 @@ def test_every_profile_gives_a_different_run():
 
 def test_run_is_equal_in_every_process():
     program = (
-        "from liftbridge.sim.consensus import run\n"
+        "from liftbridge.sim.raft.consensus import run\n"
         "print([run(seed, 'everything', digest=True).digest for seed in range(4)])"
     )
     seen = set()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from liftbridge.sim.cluster.known_messages import GAP, NEXT, MessageIds, Place, Producers
+from liftbridge.sim.cluster.replica_log import ReplicaLog, Stored
 from liftbridge.sim.disk import Disk, Speed
-from liftbridge.sim.known_messages import GAP, NEXT, MessageIds, Place, Producers
-from liftbridge.sim.replica_log import ReplicaLog, Stored
 from liftbridge.sim.world import World
 
 

@@ -1,4 +1,5 @@
-"""The way to a chart in docs/client.md, and then docs/tables.md, run as written and print what they show."""
+"""The way to a chart in docs/guides/client.md, and then docs/guides/tables.md, run as written and print what
+they show."""
 
 import re
 import subprocess
@@ -8,7 +9,7 @@ from pathlib import Path
 from harness import Server
 
 CLIENT, TABLES = (
-    (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")
+    (Path(__file__).parents[2] / "docs" / "guides" / name).read_text(encoding="utf-8")
     for name in ("client.md", "tables.md")
 )
 CHART = CLIENT.partition("\n## From a stream to a chart\n")[2].partition("\n## ")[0]

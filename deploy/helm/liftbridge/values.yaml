@@ -1,4 +1,4 @@
-# docs/deployment.md has examples.
+# docs/operations/deployment.md has examples.
 
 # Servers. Streams with three replicas survive the loss of one.
 replicas: 3
@@ -10,7 +10,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Settings of the server, dotted or nested as in docs/configuration.md. The chart sets addresses, names, secrets, the
+# Settings of the server, dotted or nested as in docs/reference/configuration.md. The chart sets addresses, names, secrets, the
 # data directory and what belongs to them.
 config: {}
   # cursors.stream.partitions: 8

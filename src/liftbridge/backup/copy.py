@@ -14,8 +14,8 @@ from liftbridge.backup.export import Export, is_unfinished
 from liftbridge.backup.plan import Choices
 from liftbridge.backup.reporting import BackupError, Failure, Reporter
 from liftbridge.backup.restore import Restore
-from liftbridge.metadata.words import RESERVED_NAMES
 from liftbridge.proto import backup_pb2
+from liftbridge.util.words import RESERVED_NAMES
 
 _WAITING_BLOCKS = 2
 

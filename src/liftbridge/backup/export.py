@@ -22,13 +22,13 @@ from contextlib import aclosing, contextmanager
 import trio
 
 from liftbridge import client as lc
-from liftbridge.backup.description import has_server_subject
 from liftbridge.backup.file_format import gap_text
-from liftbridge.backup.messages import stored_form
 from liftbridge.backup.reporting import BackupError, Failure, Reporter
-from liftbridge.backup.state import export_stream, state_blocks
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.broker.stream_state.description import has_server_subject
+from liftbridge.broker.stream_state.messages import stored_form
+from liftbridge.broker.stream_state.state import export_stream, state_blocks
 from liftbridge.proto import backup_pb2
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 BLOCK_BYTES = 1 << 20
 # After so long without a message, the export checks that the stream was not replaced by another one.

@@ -16,7 +16,9 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from liftbridge import client as lc
-from liftbridge.backup.description import (
+from liftbridge.backup.export import is_unfinished
+from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.broker.stream_state.description import (
     carried_settings,
     definition_of,
     has_server_subject,
@@ -25,18 +27,16 @@ from liftbridge.backup.description import (
     subjects_of,
     with_settings,
 )
-from liftbridge.backup.export import is_unfinished
-from liftbridge.backup.kinds import kind_of
-from liftbridge.backup.reporting import BackupError, Failure, Reporter
-from liftbridge.backup.state import ExportedStream, items_in
-from liftbridge.client.stream_subjects import put_subjects
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import StreamSettings
-from liftbridge.metadata.stream_subjects import check_subjects
-from liftbridge.metadata.validation import check_create_stream
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.broker.stream_state.kinds import kind_of
+from liftbridge.broker.stream_state.state import ExportedStream, items_in
+from liftbridge.client._streams.stream_subjects import put_subjects
+from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.stream_subjects import check_subjects
+from liftbridge.core.metadata.validation import check_create_stream
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.stream_settings import FIELDS
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.stream_settings import FIELDS
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
 

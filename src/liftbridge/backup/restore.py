@@ -21,17 +21,17 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
-from liftbridge.backup.kinds import PAGE_BYTES, kind_of
-from liftbridge.backup.messages import checksum_of, offset_of, stored_form
 from liftbridge.backup.plan import Choices, NextBlock, Plan, PlannedStream
 from liftbridge.backup.reporting import BackupError, Reporter
 from liftbridge.backup.selection import Selection
-from liftbridge.backup.state import ItemKey, by_key, changes, in_batches, limited
-from liftbridge.client.stream_subjects import several_subjects
-from liftbridge.formatting import duration_text
-from liftbridge.printable import printable
+from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
+from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form
+from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_batches, limited
+from liftbridge.client._streams.stream_subjects import several_subjects
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
+from liftbridge.util.formatting import duration_text
+from liftbridge.util.printable import printable
 
 CURSORS_AT_ONCE = 64
 CLEANUP_TIMEOUT = 30.0

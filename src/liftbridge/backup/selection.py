@@ -14,9 +14,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from liftbridge.backup.messages import expiry_of
-from liftbridge.metadata.words import DEAD_LETTER_HEADER
+from liftbridge.broker.stream_state.messages import expiry_of
 from liftbridge.proto import api_pb2
+from liftbridge.util.words import DEAD_LETTER_HEADER
 
 
 class Selection:

@@ -1,7 +1,4 @@
-"""The command-line options that all workloads share, and the servers that they run against.
-
-Tests: tests/bench/test_bench_commands.py.
-"""
+"""The command-line options that all workloads share, and the servers that they run against."""
 
 from __future__ import annotations
 
@@ -14,8 +11,8 @@ import trio
 
 from liftbridge.bench import disk, output
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.progress import ProgressBar
 from liftbridge.bench.server import ServerUnderTest, address, own_server
+from liftbridge.util.progress import ProgressBar
 
 SYNC_POLICIES = ("never", "interval", "always")
 STOP_SECONDS = 20.0

@@ -5,8 +5,6 @@ message depend on the server alone. The clock is that of the kernel for the whol
 (`clock_getcpuclockid`). It is exact to the nanosecond, where /proc counts ticks of 10 ms, and includes
 threads that have ended. It does not include child processes, so the figure of the server is without
 nats-server.
-
-Tests: tests/bench/test_bench_parts.py.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 With the sync policy `always`, nothing can be faster, so every result needs this figure beside it. The
 measurement does what a log does in the worst case: it appends a little, waits until that is on disk, and
 repeats.
-
-Tests: tests/bench/test_bench_parts.py.
 """
 
 from __future__ import annotations

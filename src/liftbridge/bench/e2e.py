@@ -3,8 +3,6 @@
 A message contains the time at which it was due. So the latency includes every delay: a publisher that is late
 because its window is full, NATS, the server, the disk with `always`, and the subscriber. `--rate 0` sends
 each message after the previous one.
-
-Tests: tests/bench/test_bench_delivery.py.
 """
 
 from __future__ import annotations

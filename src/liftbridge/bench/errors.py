@@ -1,7 +1,4 @@
-"""The error that ends a benchmark without a result.
-
-Tests: tests/bench/test_bench_publish.py.
-"""
+"""The error that ends a benchmark without a result."""
 
 
 class BenchError(Exception):

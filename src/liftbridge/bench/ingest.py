@@ -10,8 +10,6 @@ cores, NATS is often the limit. So NATS alone is measured right before each run,
 the same nats-server: other load on the machine affects both equally.
 
 A message counts as lost if it is not stored and the server has stored nothing for ten seconds.
-
-Tests: tests/bench/test_bench_commands.py.
 """
 
 from __future__ import annotations

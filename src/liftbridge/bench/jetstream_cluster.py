@@ -3,8 +3,6 @@
 The servers have the settings of a single one (`jetstream_target.py`). A run begins when all replicas are
 current, and its publishers connect to the leader of the stream, so no message is forwarded. JetStream acks
 when a majority has a message. Liftbridge waits for all in-sync replicas.
-
-Tests: tests/bench/test_bench_jetstream_cluster.py.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Ordered consumers read a stream from its beginning without acks, and are the fas
 kept in memory, with one replica and without redelivery, and the client notices missing messages by their
 sequence numbers. There are two kinds. For a *push* consumer, the server sends until its flow control, which
 the client answers, stops it. From a *pull* consumer, the client requests a number of messages at a time.
-
-Tests: tests/bench/test_bench_jetstream.py.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Liftbridge, a file-based stream with one replica, and an equivalent sync policy.
 before each ack, like `always` here, and `never` is an interval longer than any run. Messages are published
 asynchronously, in the terms of JetStream: each has a reply subject below one that the publisher subscribes
 to, and the ack arrives there as JSON. Subscribers use an ordered consumer (`jetstream_subscriber.py`).
-
-Tests: tests/bench/test_bench_jetstream.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Computes latency percentiles from the HdrHistogram buckets that `_load` has counted.
-
-Tests: tests/bench/test_bench_histogram.py.
-"""
+"""Computes latency percentiles from the HdrHistogram buckets that `_load` has counted."""
 
 from __future__ import annotations
 

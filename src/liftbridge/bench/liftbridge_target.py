@@ -1,7 +1,4 @@
-"""Liftbridge as a target: publishes over NATS or gRPC, and subscribes over gRPC.
-
-Tests: tests/bench/test_bench_publish.py.
-"""
+"""Liftbridge as a target: publishes over NATS or gRPC, and subscribes over gRPC."""
 
 from __future__ import annotations
 
@@ -11,12 +8,12 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
-from liftbridge import http2
 from liftbridge.bench import common, messages, replay, streams
 from liftbridge.bench._load import STREAM_ID, GrpcPublisher
 from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.sockets import connect
 from liftbridge.bench.target import Load, Publisher, Share, Subscriber, Target, nats_publisher
+from liftbridge.protocol import http2
 
 # Responses are small, so this is more than the server sends at once.
 RECEIVE_WINDOW = 16 << 20

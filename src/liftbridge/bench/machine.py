@@ -1,7 +1,4 @@
-"""Describes the machine of a result, without which results cannot be compared.
-
-Tests: tests/bench/test_bench_parts.py.
-"""
+"""Describes the machine of a result, without which results cannot be compared."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 Exit status: 0 if it is finished, 1 if there is no result or messages were lost (the reason is on standard
 error), 2 if the command line is wrong.
-
-Tests: tests/bench/test_bench_parts.py.
 """
 
 from __future__ import annotations

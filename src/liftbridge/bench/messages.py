@@ -2,8 +2,6 @@
 
 The usual libraries build a template, with markers at the variable places. Then the markers are searched for.
 So no offset is computed here, and a change of the protobuf messages cannot make one wrong.
-
-Tests: tests/bench/test_bench_parts.py.
 """
 
 from __future__ import annotations
@@ -12,10 +10,10 @@ import random
 import string
 from dataclasses import dataclass
 
-from liftbridge import http2
 from liftbridge.bench.errors import BenchError
-from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import message_frame
 
 STAMP_BYTES = 16
 POLICIES = {"leader": api_pb2.LEADER, "all": api_pb2.ALL, "none": api_pb2.NONE}

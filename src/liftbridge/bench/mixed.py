@@ -2,8 +2,6 @@
 
 It shows how much reading and writing slow each other down: the throughput of both, and the latencies to the
 ack and to the delivery. Publishers wait for acks before they send more, unless `--rate` is given.
-
-Tests: tests/bench/test_bench_delivery.py.
 """
 
 from __future__ import annotations

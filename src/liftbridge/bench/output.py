@@ -1,7 +1,5 @@
 """The outputs of a result: text or JSON on standard output, CSV, and a plot. They are checked before the
 measurement starts.
-
-Tests: tests/bench/test_bench_publish.py.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 matplotlib belongs to the extra `liftbridge[bench]`, because a server does not need it. It is imported only
 for a plot.
-
-Tests: tests/bench/test_bench_suite.py.
 """
 
 from __future__ import annotations

@@ -20,10 +20,10 @@ from liftbridge.bench import common, latency, rounds
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import POLICIES
-from liftbridge.bench.progress import ProgressBar
 from liftbridge.bench.publishing import Published, Publishers, publishers
 from liftbridge.bench.report import Figure, Result
 from liftbridge.bench.target import Load, Target
+from liftbridge.util.progress import ProgressBar
 
 DEFAULT_WINDOW = 1024
 MAX_WINDOW = 1 << 20

@@ -1,7 +1,4 @@
-"""Runs the publishers of a workload, each in a thread without the GIL, and combines their results.
-
-Tests: tests/bench/test_bench_publish.py.
-"""
+"""Runs the publishers of a workload, each in a thread without the GIL, and combines their results."""
 
 from __future__ import annotations
 

@@ -5,8 +5,6 @@ data. The time counts from the start of the process until it serves clients, and
 start time without data is measured too. All messages must be there afterwards. Usually an index file shows
 what was checked before, so only the end of the log is read. `--scan` deletes these files, so the whole log is
 read.
-
-Tests: tests/bench/test_bench_delivery.py.
 """
 
 from __future__ import annotations
@@ -19,9 +17,9 @@ from liftbridge.bench import common, disk, publish, server, streams
 from liftbridge.bench.cpu import cpu_seconds
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
-from liftbridge.bench.progress import ProgressBar
 from liftbridge.bench.report import Figure, Result, Run
 from liftbridge.bench.target import Load
+from liftbridge.util.progress import ProgressBar
 
 GIB = 1 << 30
 START_SECONDS = 600.0

@@ -2,8 +2,6 @@
 
 The connection has the settings of a gRPC client, and a configurable flow-control window. gRPC libraries start
 with the 64 KiB of HTTP/2 and increase it, so both ends of that range matter.
-
-Tests: tests/bench/test_bench_counter.py.
 """
 
 from __future__ import annotations
@@ -16,15 +14,15 @@ from contextlib import asynccontextmanager
 import trio
 from hpack import Decoder, HPACKError
 
-from liftbridge import http2
 from liftbridge.bench import messages as encoded
 from liftbridge.bench import sockets
 from liftbridge.bench._load import STREAM_ID, ProtocolError, SubscribeCounter
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.sockets import receive_in_thread
 from liftbridge.bench.target import Received, Subscriber
-from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import message_frame
 
 HTTP2_WINDOW = http2.DEFAULT_WINDOW
 SILENCE_MS = 30_000

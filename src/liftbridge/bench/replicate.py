@@ -8,8 +8,6 @@ that of the leader.
 
 With `--against jetstream`, the streams with three replicas take turns with those of a JetStream cluster of
 three servers, whose publishers connect to the leader as well.
-
-Tests: tests/bench/test_bench_suite.py, tests/bench/test_bench_jetstream_cluster.py.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 A run is a flat mapping of figures, and a result consists of several runs with the same settings. The report
 has the median, so that one disturbed run does not decide, and the minimum and maximum, which show how much
 the runs differ.
-
-Tests: tests/bench/test_bench_parts.py.
 """
 
 from __future__ import annotations

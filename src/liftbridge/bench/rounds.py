@@ -2,8 +2,6 @@
 
 All targets are running the whole time and take turns, so that other load on the machine, or a change of its
 speed, affects all equally. An idle target costs nothing that matters.
-
-Tests: tests/bench/test_bench_commands.py.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The benchmark starts the real program `liftbridge` with an embedded NATS server as a child process, with a new
 data directory. NATS has the default limits of an embedded server, and uses loopback ports that the system
 chooses. The variables LIFTBRIDGE_* are removed, because they would silently change the measurement.
-
-Tests: tests/bench/test_bench_parts.py.
 """
 
 from __future__ import annotations
@@ -24,9 +22,9 @@ from urllib.parse import urlsplit
 import trio
 
 from liftbridge.bench.errors import BenchError
-from liftbridge.launcher import COMMAND, Readiness
 from liftbridge.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
-from liftbridge.processes import OWN_GROUP
+from liftbridge.util.launcher import COMMAND, Readiness
+from liftbridge.util.processes import OWN_GROUP
 
 START_SECONDS = 30.0
 STOP_SECONDS = 20.0

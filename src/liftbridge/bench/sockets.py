@@ -1,7 +1,5 @@
 """Blocking sockets in threads with Trio's cancellation, for loops that nothing must disturb. Includes the
 NATS handshake.
-
-Tests: tests/bench/test_bench_receive.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Creates and deletes the streams of a benchmark through the API of the server, and watches them grow.
-
-Tests: tests/bench/test_bench_commands.py.
-"""
+"""Creates and deletes the streams of a benchmark through the API of the server, and watches them grow."""
 
 from __future__ import annotations
 

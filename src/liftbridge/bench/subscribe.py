@@ -7,8 +7,6 @@ received the last message.
 *Tail* (`--tail`): the subscribers are at the end of the stream while publishers publish. The time counts from
 the first message until all have received all. The CPU time of the server includes the work for the
 publishers.
-
-Tests: tests/bench/test_bench_delivery.py.
 """
 
 from __future__ import annotations

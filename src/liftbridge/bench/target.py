@@ -2,8 +2,6 @@
 
 A workload uses only this interface. So the same workload, payload, window and sync policy can run against
 another system in the same invocation. `liftbridge_target` and `jetstream_target` implement it.
-
-Tests: tests/bench/test_bench_publish.py.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ is healthy and reports what it waits for.
 During a stop, gRPC clients first get UNAVAILABLE. Then the partitions sync their messages and send the acks,
 and after that the NATS connections close. A second signal ends the process at once. The log survives that.
 
-Tests: tests/server/test_server_lifecycle.py.
+Tests: tests/system/server/test_server_lifecycle.py.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Observe, Parts, background
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.replication.part import Replication
-from liftbridge.nats.asyncio_bridge import BRIDGE
+from liftbridge.net.nats.asyncio_bridge import BRIDGE
 
 PARTS = (Connections, Metadata, ClusterHealth, Storage, Replication, Partitions, Mirrors, Quotas, Api)
 """What starts after the data directory, the HTTP endpoint, and the embedded NATS server."""

@@ -2,8 +2,6 @@
 
 Invariant: phases follow each other only as `_FOLLOWS` says. So a reload that finishes while the server stops
 does not set the phase back to serving.
-
-Tests: tests/obs/test_obs_notify.py.
 """
 
 from __future__ import annotations

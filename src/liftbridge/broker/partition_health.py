@@ -23,9 +23,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import Stream
 from liftbridge.log import ForeignLogError, LogDamagedError, MissingKeyError
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import Stream
 
 
 class Cause(enum.Enum):

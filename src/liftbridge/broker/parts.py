@@ -5,8 +5,6 @@ answers to other servers with the cluster, and reports its state: what it waits 
 metrics. It only reads existing counters for that, and never delays the data path.
 
 The server does not know about HTTP. It passes `Parts` to an observer, which runs from the start.
-
-Tests: tests/obs/test_obs_endpoint.py.
 """
 
 from __future__ import annotations
@@ -21,8 +19,8 @@ import trio
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.exposition import Families
-from liftbridge.sockets import Turn
+from liftbridge.net.sockets import Turn
+from liftbridge.util.prometheus import Families
 
 # The server logs what it waits for only if it is the same at two checks. A normal start logs nothing.
 LOOK_SECONDS = 1.0

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, NoReturn
 
 import liftbridge
-from liftbridge.urls import hide_users
+from liftbridge.util.urls import hide_users
 
 PROGRAM = "liftbridge"
 
@@ -167,7 +167,7 @@ def help_text() -> str:
         *(f"  {name:<{width - 2}}{text}" for name, text in COMMANDS.items()),
         "",
         f"Short names: {short}.",
-        f"`{PROGRAM} COMMAND --help` tells more; so does docs/cli.md.",
+        f"`{PROGRAM} COMMAND --help` tells more; so does docs/guides/cli.md.",
         "",
         "flags of the server:",
     ]
@@ -180,7 +180,7 @@ def help_text() -> str:
     lines += [
         "",
         "Flags override environment variables (LIFTBRIDGE_PORT for the key port, and so on), which override",
-        "the file. All keys of the file: docs/configuration.md.",
+        "the file. All keys of the file: docs/reference/configuration.md.",
     ]
     return "\n".join(lines)
 
@@ -250,7 +250,7 @@ def _parse(argv: Sequence[str]) -> dict[str, object]:
 
 def _likely(form: str) -> str:
     """The flag that was probably meant, in words."""
-    from liftbridge.cli.parsing import suggestion  # only a mistake needs it
+    from liftbridge.cli.common.parsing import suggestion  # only a mistake needs it
 
     found = suggestion(form, [name for name in _BY_FORM if len(name) > 2])
     return f"Did you mean --{found}? " if found else ""

@@ -6,7 +6,7 @@ Modules are imported when they are needed, because a command that sends one requ
 of the server.
 `deferred.py` has what commands import to stay fast.
 
-Tests: tests/server/test_server_lifecycle.py, tests/cli/test_cli_startup.py.
+Tests: tests/system/server/test_server_lifecycle.py, tests/cli/test_cli_startup.py.
 """
 
 from __future__ import annotations
@@ -19,15 +19,41 @@ import sys
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from liftbridge import termination
 from liftbridge.cli.flags import COMMANDS, SHELLS, SHORT_COMMANDS, parse_flags, spellings
+from liftbridge.util import termination
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterator
 
 _FOLDER = os.path.dirname(__file__)  # noqa: PTH120  # importing pathlib takes a tenth of the time there is
-_MODULES = {"import": "importing"}
+_MODULES = {
+    "dev": "servers.dev",
+    "console": "servers.console",
+    "stream": "streams.stream",
+    "publish": "publishing.publish",
+    "subscribe": "reading.subscribe",
+    "get": "reading.get",
+    "explain": "reading.explain",
+    "table": "reading.table",
+    "cursor": "consumers.cursor",
+    "group": "consumers.group",
+    "queue": "consumers.queue",
+    "backup": "transfer.backup",
+    "restore": "transfer.restore",
+    "mirror": "transfer.mirror",
+    "cluster": "clusters.cluster",
+    "top": "streams.top",
+    "events": "reading.events",
+    "context": "shell.context",
+    "token": "servers.token",
+    "nats-permissions": "servers.nats_permissions",
+    "import": "transfer.importing",
+    "log": "logs.log",
+    "sim": "servers.sim",
+    "cheat": "shell.cheat",
+    "completion": "shell.completion",
+}
 # These handle signals themselves.
 _OWN_SIGNALS = ("dev", "console")
 
@@ -95,7 +121,7 @@ def _run(arguments: list[str]) -> int:
     if arguments and arguments[0] == "server":
         arguments = arguments[1:]
     elif arguments and not arguments[0].startswith("-"):
-        from liftbridge.cli.parsing import suggestion  # only a mistake needs it
+        from liftbridge.cli.common.parsing import suggestion  # only a mistake needs it
 
         likely = suggestion(arguments[0], [*COMMANDS, "server"])
         meant = f"did you mean {likely}? See" if likely else f"there are {', '.join(COMMANDS)}; see"
@@ -107,7 +133,7 @@ def _run(arguments: list[str]) -> int:
     # What is imported stays, and looking through it again and again takes a tenth of the start.
     gc.disable()
     from liftbridge.broker.config import load
-    from liftbridge.cli.server import run_server
+    from liftbridge.cli.servers.server import run_server
 
     gc.freeze()
     gc.enable()
@@ -129,7 +155,7 @@ def _run_command(options: argparse.Namespace, command: str) -> int:
 
 def module_of(command: str) -> str:
     """The name of the module that has a command."""
-    return f"liftbridge.cli.{_MODULES.get(command, command.replace('-', '_'))}"
+    return f"liftbridge.cli.{_MODULES[command]}"
 
 
 def _parser(command: str) -> argparse.ArgumentParser:
@@ -170,7 +196,8 @@ def _kept_completion(shell: str) -> str:
 def _stamp() -> str:
     """What the sources look like, in a line."""
     found = []
-    for folder in (_FOLDER, os.path.dirname(_FOLDER)):  # noqa: PTH120
+    settings = os.path.join(_FOLDER, os.pardir, "protocol")  # noqa: PTH118
+    for folder in (settings, *sorted(path for path, _, _ in os.walk(_FOLDER) if "__pycache__" not in path)):
         with os.scandir(folder) as entries:
             found += sorted((each.name, each.stat()) for each in entries if each.name.endswith(".py"))
     return f"# {[(name, status.st_size, status.st_mtime_ns) for name, status in found]}\n"
@@ -189,8 +216,8 @@ def _keep(file: str, text: str) -> None:
 
 def _completion(shell: str) -> str:
     """Make the completion script of a shell, out of the parsers of all commands."""
-    from liftbridge.cli.completion import script
-    from liftbridge.cli.completion_scripts import Flag
+    from liftbridge.cli.shell.completion import script
+    from liftbridge.cli.shell.completion_scripts import Flag
 
     parsers = {name: (_parser(name), text) for name, text in COMMANDS.items()}
     flags = [Flag(forms, text, "any" if takes else "") for forms, text, takes in spellings()]

@@ -6,8 +6,6 @@ may be stored or not. It is raised for nothing else.
 
 The text of an exception ends with the next step. `advice` of the class has it if the cause does not decide
 it.
-
-Tests: tests/client/test_client_calls.py.
 """
 
 from __future__ import annotations
@@ -15,8 +13,8 @@ from __future__ import annotations
 import enum
 from typing import ClassVar
 
-from liftbridge.reasons import LED_ELSEWHERE as LED_ELSEWHERE
-from liftbridge.reasons import Reason, reason_in_text
+from liftbridge.protocol.reasons import LED_ELSEWHERE as LED_ELSEWHERE
+from liftbridge.protocol.reasons import Reason, reason_in_text
 
 __all__ = [
     "AckTimeoutError",

@@ -2,15 +2,13 @@
 
 Times are in seconds, and sizes in bytes. The defaults are those of the official Go client. Where that has no
 limit, there is one here, so nothing waits for ever.
-
-Tests: tests/client/test_client_faults.py.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
-from liftbridge.client.durations import check_seconds
+from liftbridge.client._util.durations import check_seconds
 
 KIB = 1024
 MIB = 1024 * KIB

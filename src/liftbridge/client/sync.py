@@ -12,12 +12,10 @@
 The async client does the work, in a thread of its own (`sync_loop`). `sync_client` has the classes.
 """
 
-from liftbridge.client.errors import *  # noqa: F403
-from liftbridge.client.errors import __all__ as _errors
-from liftbridge.client.queues.sync import Job, Queue
-from liftbridge.client.shared_names import *  # noqa: F403
-from liftbridge.client.shared_names import __all__ as _shared
-from liftbridge.client.sync_client import (
+from liftbridge.client._queues.sync import Job, Queue
+from liftbridge.client._shared_names import *  # noqa: F403
+from liftbridge.client._shared_names import __all__ as _shared
+from liftbridge.client._sync.client import (
     Client,
     Cluster,
     Consumer,
@@ -26,6 +24,8 @@ from liftbridge.client.sync_client import (
     Subscription,
     connect,
 )
+from liftbridge.client.errors import *  # noqa: F403
+from liftbridge.client.errors import __all__ as _errors
 
 __all__ = [
     "connect",

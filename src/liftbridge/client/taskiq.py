@@ -9,8 +9,6 @@ its formatter, and watches the asyncio task from there.
 
 Invariant: a job fails if taskiq skips it, if it exceeds the timeout, or if its asyncio task ends without
 confirming it.
-
-Tests: tests/client/test_client_taskiq.py.
 """
 
 from __future__ import annotations
@@ -27,8 +25,8 @@ from typing import Any
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage, TaskiqFormatter, TaskiqMessage
 
 import liftbridge.client as lc
-from liftbridge.client.queues import outcomes
-from liftbridge.client.queues.methods import check_numbers
+from liftbridge.client._queues import outcomes
+from liftbridge.client._queues.methods import check_numbers
 
 
 class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]

@@ -2,8 +2,6 @@
 
 `Message` and `Ack` are named tuples, because a replay creates hundreds of thousands of them per second, and
 no other immutable type is as fast. Timestamps are nanoseconds since the Unix epoch, as in the API.
-
-Tests: tests/client/test_client_calls.py.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@ cluster can make one.
 
 The page shows the command line while somebody fills in a form, also in a console that may not change
 anything.
-
-Tests: tests/console/test_console_actions.py.
 """
 
 from __future__ import annotations
@@ -15,16 +13,16 @@ from datetime import datetime
 from typing import Any
 
 from liftbridge import client as lc
-from liftbridge.cli import publish_again
-from liftbridge.cli.exits import CommandError
-from liftbridge.cli.group_members import delete_group
-from liftbridge.cli.values import subject_list
+from liftbridge.cli.common.exits import CommandError
+from liftbridge.cli.common.values import subject_list
+from liftbridge.cli.consumers.group_members import delete_group
+from liftbridge.cli.publishing import publish_again
 from liftbridge.console import queue_actions as queues
 from liftbridge.console.answers import RefusedError
 from liftbridge.console.arguments import OFFERED, Arguments, setting, setting_flag
 from liftbridge.console.command_line import Command, Flags, flag, switch
 from liftbridge.console.findings import counted, subject
-from liftbridge.quantities import INT64_MAX
+from liftbridge.util.quantities import INT64_MAX
 
 Document = dict[str, object]
 _SHOWN = 200

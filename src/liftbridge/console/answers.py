@@ -1,8 +1,6 @@
 """Requests and answers of the console: parameters with limits, JSON, and errors that say what to do.
 
 Times leave as milliseconds since the Unix epoch, because a browser counts so.
-
-Tests: tests/console/test_console_api.py.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from liftbridge import client as lc
-from liftbridge.quantities import INT64_MAX
+from liftbridge.util.quantities import INT64_MAX
 
 MAX_BODY = 12 << 20
 """Bytes of a request: a large message in base64, and some more."""

@@ -2,8 +2,6 @@
 
 The page asks for JSON below `/api/`. It names streams in parameters and never in paths, because a name may be
 `..`. Everything else is a file of `static`.
-
-Tests: tests/console/test_console_api.py.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from starlette.staticfiles import StaticFiles
 
 import liftbridge
 from liftbridge import client as lc
-from liftbridge.cli.values import start_position
+from liftbridge.cli.common.values import start_position
 from liftbridge.client import StartPosition, Timestamp
 from liftbridge.client.values import nanoseconds_of
 from liftbridge.console import login as logins
@@ -55,8 +53,8 @@ from liftbridge.console.streams import (
 )
 from liftbridge.console.tail import Feed, LiveViews, Tail
 from liftbridge.console.watch import Watch
-from liftbridge.printable import printable
-from liftbridge.quantities import INT64_MAX
+from liftbridge.util.printable import printable
+from liftbridge.util.quantities import INT64_MAX
 
 STATIC = Path(__file__).with_name("static")
 MOST_ROWS = 200

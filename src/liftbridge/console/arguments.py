@@ -1,17 +1,14 @@
-"""The arguments of a change, checked: a JSON object that a browser has sent, which may be anything.
-
-Tests: tests/console/test_console_actions.py.
-"""
+"""The arguments of a change, checked: a JSON object that a browser has sent, which may be anything."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from liftbridge.cli.values import duration, size, start_position
+from liftbridge.cli.common.values import duration, size, start_position
 from liftbridge.client import StartPosition
 from liftbridge.console.answers import RefusedError, whole
-from liftbridge.stream_settings import SETTINGS, Setting
+from liftbridge.protocol.stream_settings import SETTINGS, Setting
 
 _T = TypeVar("_T")
 

@@ -2,8 +2,6 @@
 
 The activity stream has what clients have asked for. It lacks what happens by itself, so the console notes
 that here, for as long as it runs. The times are those of the looks.
-
-Tests: tests/console/test_console_watch.py.
 """
 
 from __future__ import annotations

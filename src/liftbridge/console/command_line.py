@@ -1,8 +1,6 @@
 """Command lines that do what the console does, ready to be pasted into a shell.
 
 The tests have the parsers of `liftbridge.cli` read them, so they are commands that exist.
-
-Tests: tests/console/test_console_actions.py.
 """
 
 from __future__ import annotations
@@ -11,7 +9,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from liftbridge.printable import printable
+from liftbridge.util.printable import printable
 
 Flags = tuple[tuple[str, str | None], ...]
 """Flags with their values; None for a flag without one."""

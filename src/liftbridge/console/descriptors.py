@@ -1,8 +1,6 @@
 """Decodes values with the Protobuf descriptors of a user: what `protoc --descriptor_set_out` writes.
 
 The browser keeps the descriptors and sends them with each value, so the console stores nothing.
-
-Tests: tests/console/test_console_messages.py.
 """
 
 from __future__ import annotations

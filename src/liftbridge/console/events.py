@@ -1,7 +1,4 @@
-"""What has happened: the activity stream, and what the console has seen itself (`changes`), by time.
-
-Tests: tests/console/test_console_events.py.
-"""
+"""What has happened: the activity stream, and what the console has seen itself (`changes`), by time."""
 
 from __future__ import annotations
 
@@ -15,9 +12,9 @@ from liftbridge import client as lc
 from liftbridge.client import Message
 from liftbridge.console.changes import Change
 from liftbridge.console.findings import counted, subject
-from liftbridge.metadata.validation import ACTIVITY_STREAM, RESERVED_NAMES
-from liftbridge.printable import printable
+from liftbridge.core.metadata.validation import ACTIVITY_STREAM, RESERVED_NAMES
 from liftbridge.proto import api_pb2
+from liftbridge.util.printable import printable
 
 KINDS = {
     "streams": frozenset(

@@ -7,8 +7,6 @@ Invariants:
 - The last line has `end`. It tells whether a limit was reached, and which partitions could not be read.
 - A line is sent at least every second while the browser takes them, so nothing in between times out.
 - An export ends with its request, and soon after its user has lost the right to see it.
-
-Tests: tests/console/test_console_export.py.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ import anyio
 from starlette.types import Receive, Scope, Send
 
 from liftbridge import client as lc
-from liftbridge.cli.time_order import Batches, in_time_order
+from liftbridge.cli.reading.time_order import Batches, in_time_order
 from liftbridge.console.answers import explained
 from liftbridge.console.export_formats import Format
 from liftbridge.console.messages import Wanted

@@ -8,8 +8,6 @@ Invariants of CSV:
 - No cell begins a formula. That also holds where a spreadsheet expects another separator, and therefore cuts
   a cell at a comma, a semicolon, a tab or a line break. Quotes protect only the separator of the file.
 - No byte of a key, value or header is lost. Where a cell differs from the bytes, a further column has them.
-
-Tests: tests/console/test_console_export.py.
 """
 
 from __future__ import annotations
@@ -23,8 +21,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from liftbridge.cli.messages import message_document
-from liftbridge.cli.output import as_json, counted, time_as_text
+from liftbridge.cli.common.output import as_json, counted, time_as_text
+from liftbridge.cli.reading.messages import message_document
 from liftbridge.client import Message
 
 COLUMNS = (

@@ -5,8 +5,6 @@ lack its replica, and that becomes a part of its finding. The worst comes first.
 
 What an operator has asked for, such as a drained server, is no fault. It has the level `note`, and says how
 it ends.
-
-Tests: tests/console/test_console_findings.py.
 """
 
 from __future__ import annotations
@@ -14,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from liftbridge.cli.cluster_upgrade import describe_upgrade
-from liftbridge.cli.output import listed
+from liftbridge.cli.clusters.upgrade import describe_upgrade
+from liftbridge.cli.common.output import listed
 from liftbridge.client import BrokerState, ClusterStatus, Metadata, PartitionStatus, Problem
 from liftbridge.console.command_line import Command, switch
 from liftbridge.console.snapshot import Snapshot

@@ -1,7 +1,4 @@
-"""Consumer groups: members, positions and lag, and how the lag has developed while somebody watched.
-
-Tests: tests/console/test_console_groups.py.
-"""
+"""Consumer groups: members, positions and lag, and how the lag has developed while somebody watched."""
 
 from __future__ import annotations
 

@@ -14,8 +14,6 @@ prevent that:
 A reverse proxy may also serve the console below a path, and pass that path on. It is removed here.
 
 The page itself has no secrets and is sent to everybody; data needs a login, if there is one.
-
-Tests: tests/console/test_console_guard.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""What the console has measured in the last minutes, for graphs. It is kept in memory only.
-
-Tests: tests/console/test_console_watch.py.
-"""
+"""What the console has measured in the last minutes, for graphs. It is kept in memory only."""
 
 from __future__ import annotations
 

@@ -6,8 +6,6 @@ memory, and a restart ends them.
 
 Guessing is slow on purpose: scrypt takes a part of a second, and one password is checked at a time. An
 unknown name takes as long as a wrong password.
-
-Tests: tests/console/test_console_login.py.
 """
 
 from __future__ import annotations
@@ -22,8 +20,8 @@ from pathlib import Path
 import anyio
 import anyio.to_thread
 
+from liftbridge.broker.authz.token_file import Entry, TokenFileError, read, with_password
 from liftbridge.console.answers import RefusedError
-from liftbridge.tokens import Entry, TokenFileError, read, with_password
 
 COOKIE = "liftbridge-console"
 """Begins the name of the cookie, which a browser sends to all ports of a host."""

@@ -8,8 +8,6 @@ Servers check what they can, and report their position while nothing passes.
 
 Invariants: a page ends in bounded time, and keeps only the beginnings of long messages. Reading changes
 nothing, so a paused partition is left out and named.
-
-Tests: tests/console/test_console_messages.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The overview: whether all is well, what is wrong, the servers, the traffic, and the busiest streams.
-
-Tests: tests/console/test_console_api.py.
-"""
+"""The overview: whether all is well, what is wrong, the servers, the traffic, and the busiest streams."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The changes of work queues that the console offers. `ACTIONS` in `actions.py` lists them.
-
-Tests: tests/console/test_console_queues.py.
-"""
+"""The changes of work queues that the console offers. `ACTIONS` in `actions.py` lists them."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from liftbridge.console.answers import RefusedError
 from liftbridge.console.arguments import Arguments
 from liftbridge.console.command_line import Command, Flags, flag, switch
 from liftbridge.console.findings import counted
-from liftbridge.quantities import INT64_MAX
+from liftbridge.util.quantities import INT64_MAX
 
 Document = dict[str, object]
 

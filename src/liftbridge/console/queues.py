@@ -1,7 +1,4 @@
-"""Work queues: their jobs, and how the numbers have developed while somebody watched.
-
-Tests: tests/console/test_console_queues.py.
-"""
+"""Work queues: their jobs, and how the numbers have developed while somebody watched."""
 
 from __future__ import annotations
 

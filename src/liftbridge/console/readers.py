@@ -1,14 +1,11 @@
-"""The readers of a stream for its page: the summary of `liftbridge stream info`, cut into pages.
-
-Tests: tests/console/test_console_groups.py.
-"""
+"""The readers of a stream for its page: the summary of `liftbridge stream info`, cut into pages."""
 
 from __future__ import annotations
 
 import time
 
 from liftbridge import client as lc
-from liftbridge.cli.stream_readers import summary_of
+from liftbridge.cli.streams.readers import summary_of
 
 _IDLE = 10  # the page waits so many times as long as the servers have worked for it
 

@@ -1,8 +1,6 @@
 """The process of the console: where it listens, who may reach it, and how it ends.
 
 Invariant: on an address that other machines reach, it does not start without a login.
-
-Tests: tests/console/test_console_serving.py.
 """
 
 from __future__ import annotations
@@ -23,16 +21,16 @@ from pathlib import Path
 import trio
 import uvicorn
 
-from liftbridge.cli.exits import CommandError, Exit
-from liftbridge.cli.session import Target
-from liftbridge.client.tls import PassPhrase
+from liftbridge.broker.authz.token_file import TokenFileError
+from liftbridge.cli.common.exits import CommandError, Exit
+from liftbridge.cli.common.session import Target
+from liftbridge.client._connections.tls import PassPhrase
 from liftbridge.console.app import Settings, make_app
 from liftbridge.console.login import Login
 from liftbridge.console.watch import Watch
-from liftbridge.file_watch import FileWatch
-from liftbridge.listening import ALL, open_listeners
-from liftbridge.pem_files import load_pair
-from liftbridge.tokens import TokenFileError
+from liftbridge.net.listening import ALL, open_listeners
+from liftbridge.util.file_watch import FileWatch
+from liftbridge.util.pem_files import load_pair
 
 DEFAULT_LISTEN = "127.0.0.1:8292"
 

@@ -1,7 +1,4 @@
-"""Messages as JSON for the page: bytes as text or base64, long ones cut, and what a filter lets through.
-
-Tests: tests/console/test_console_messages.py.
-"""
+"""Messages as JSON for the page: bytes as text or base64, long ones cut, and what a filter lets through."""
 
 from __future__ import annotations
 
@@ -12,9 +9,9 @@ from functools import cached_property
 from typing import TypedDict
 
 from liftbridge.client import Message
-from liftbridge.client.filters import Filter as ServerFilter
+from liftbridge.client._subscribe.filters import Filter as ServerFilter
 from liftbridge.console.answers import RefusedError
-from liftbridge.metadata.words import ADDED_HEADERS
+from liftbridge.util.words import ADDED_HEADERS
 
 PREVIEW = 600
 """Bytes of a value, key or header in a list."""

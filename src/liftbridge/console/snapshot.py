@@ -2,8 +2,6 @@
 
 Servers of the first version and the original server tell less, and a policy may forbid some calls. What
 nobody tells is None, and `missing` says why.
-
-Tests: tests/console/test_console_api.py, tests/console/test_console_watch.py.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from liftbridge.client import (
     StreamInfo,
     StreamSettings,
 )
-from liftbridge.metadata.validation import RESERVED_NAMES
+from liftbridge.core.metadata.validation import RESERVED_NAMES
 
 NO_LEADER = Problem("no_leader", "no server leads it", "start the servers that have its replicas")
 NOTHING = PartitionContents()

@@ -1,7 +1,5 @@
 """The list of streams, and one stream with its partitions and settings. Both are cut into pages here, because
 a cluster may have 100,000 partitions.
-
-Tests: tests/console/test_console_api.py.
 """
 
 from __future__ import annotations
@@ -11,15 +9,15 @@ from datetime import timedelta
 from typing import Any
 
 from liftbridge import client as lc
-from liftbridge.cli.partition_fields import FIELDS, Field
-from liftbridge.cli.stream_contents import partition_of, problem_document
-from liftbridge.cli.stream_settings import duration_text
+from liftbridge.cli.streams.contents import partition_of, problem_document
+from liftbridge.cli.streams.partition_fields import FIELDS, Field
+from liftbridge.cli.streams.settings import duration_text
 from liftbridge.client import PartitionInfo, StreamDescription, StreamSettings
 from liftbridge.console.answers import RefusedError, milliseconds
 from liftbridge.console.arguments import choices_of, setting_flag
 from liftbridge.console.snapshot import Snapshot, StreamSummary, problem_of
 from liftbridge.console.watch import Watch
-from liftbridge.stream_settings import FORM, SETTINGS, Setting
+from liftbridge.protocol.stream_settings import FORM, SETTINGS, Setting
 
 _ORDERS: dict[str, Callable[[StreamSummary], Any]] = {
     "name": lambda row: row.name,

@@ -8,8 +8,6 @@ Invariants:
 - A fast stream does not fill the browser or this process. A batch has a limited number of messages, and says
   how many it leaves out.
 - A live view ends soon after its user has lost the right to see it, or has left it.
-
-Tests: tests/console/test_console_live.py.
 """
 
 from __future__ import annotations

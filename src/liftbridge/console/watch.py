@@ -12,8 +12,6 @@ the one before is told like a fault, before it ends (`late`).
 
 What is wrong gets the time when it was first seen, unless a server knows since when. What has changed between
 two looks becomes an event, because servers and leaders that fail write nothing into the activity stream.
-
-Tests: tests/console/test_console_watch.py.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from dataclasses import dataclass, replace
 import anyio
 
 from liftbridge import client as lc
-from liftbridge.cli.session import Target
+from liftbridge.cli.common.session import Target
 from liftbridge.console.answers import RefusedError, explained
 from liftbridge.console.changes import Change, Changes
 from liftbridge.console.findings import Finding, findings_of

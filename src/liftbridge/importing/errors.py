@@ -1,7 +1,4 @@
-"""The error of an import.
-
-Tests: tests/importing/test_importer.py.
-"""
+"""The error of an import."""
 
 from __future__ import annotations
 

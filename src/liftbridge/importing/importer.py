@@ -26,6 +26,7 @@ from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
 from liftbridge.broker.datadir.identity import LOCK_FILE, METADATA_DIRECTORY, STATE_FILE, DataDirectory
 from liftbridge.broker.datadir.replica_files import ReplicaFiles
+from liftbridge.core.metadata.model import Stream
 from liftbridge.importing.errors import ImportingError
 from liftbridge.importing.messages import FRAME_BYTES, PartitionCopy, count_messages
 from liftbridge.importing.metadata import Own, is_usable, new_state, write_metadata
@@ -35,7 +36,6 @@ from liftbridge.importing.unfinished import Copied, Unfinished
 from liftbridge.importing.values import Values, seems_encrypted
 from liftbridge.log import Log, LogOptions
 from liftbridge.log.encryption_keys import VARIABLE
-from liftbridge.metadata.model import Stream
 from liftbridge.proto import original_pb2 as original
 
 

@@ -9,8 +9,6 @@ activity events go on increasing.
 
 Invariant: UUIDs and epochs follow from the cluster UUID and the original metadata, so an interrupted import
 that is run again meets its own files.
-
-Tests: tests/importing/test_importer.py.
 """
 
 from __future__ import annotations
@@ -32,24 +30,24 @@ from liftbridge.broker.datadir.identity import (
 from liftbridge.broker.internal_streams.activity import POSITION_FILE
 from liftbridge.broker.internal_streams.creation import ACTIVITY_SETTINGS, CURSORS_SETTINGS
 from liftbridge.broker.metadata.journal import Journal
-from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.streams import OriginalStreams
-from liftbridge.metadata.broker_operations import Ended, RegisterBroker
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.features import FEATURE_LEVEL
-from liftbridge.metadata.model import Guarantees, StreamSettings
-from liftbridge.metadata.operations import (
+from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker
+from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.core.metadata.model import Guarantees, StreamSettings
+from liftbridge.core.metadata.operations import (
     CreateStream,
     FinishUpgrade,
     Operation,
     PauseStream,
     SetStreamReadonly,
 )
-from liftbridge.metadata.placement import Placement
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
+from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
+from liftbridge.core.raft import Entry, EntryKind, Members, Snapshot, SnapshotMeta, encode_members
+from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.streams import OriginalStreams
 from liftbridge.proto import original_pb2 as original
-from liftbridge.raft import Entry, EntryKind, Members, Snapshot, SnapshotMeta, encode_members
+from liftbridge.protocol.metadata_errors import MetadataError
 
 _FLAGS = frozenset(
     {"compact_enabled", "auto_pause_disable_if_subscribers", "optimistic_concurrency_control", "encryption"}

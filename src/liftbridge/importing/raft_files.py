@@ -9,8 +9,6 @@ operations on the metadata.
 
 The log does not say which entries are committed. The server with the newest last entry can be elected, and
 then all of its entries are committed. So whoever has several logs must use the one with the greatest `last`.
-
-Tests: tests/importing/test_importing_bolt.py.
 """
 
 from __future__ import annotations

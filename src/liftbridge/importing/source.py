@@ -3,13 +3,11 @@
     liftbridge                             the server id, as in our file of that name
     raft/                                  metadata (raft_files.py)
     streams/<name>/<partition>/
-      <first offset, 20 digits>.log        messages (native/log_original.pxi)
+      <first offset, 20 digits>.log        messages (native/log/original.pxi)
       <first offset, 20 digits>.index      for each message: i32 offset, i64 timestamp, i32 position, i32 size
 
 The original locks `raft/raft.db` as long as it runs. An open `Source` holds a shared lock on it, so the
 server cannot start meanwhile.
-
-Tests: tests/importing/test_importer.py.
 """
 
 from __future__ import annotations

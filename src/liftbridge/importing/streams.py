@@ -2,8 +2,6 @@
 
 Members of consumer groups are left out. They have left while the server was stopped, and join again. The
 positions of groups are cursors, so they are in the stream `__cursors`.
-
-Tests: tests/importing/test_importer.py.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ The file exists from the first step of an import until the new directory is comp
 on a directory that has it (broker/datadir/foreign_data.py).
 
 Invariant: what the file says of a partition is on disk. What it lacks is copied or checked again.
-
-Tests: tests/importing/test_importer.py.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 It encrypts values only, each by itself. An encrypted value has one byte with the length of a wrapped data
 key, this key, a nonce of 12 bytes, and the ciphertext with its tag (AES-256-GCM). The data key is wrapped
 with the master key by AES-KWP, as ours are. A server uses one data key until it stops.
-
-Tests: tests/importing/test_importer.py.
 """
 
 from __future__ import annotations

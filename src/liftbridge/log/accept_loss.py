@@ -8,8 +8,6 @@ reads.
 
 Invariants: no good record is lost. A crash leaves the old file or the new one, and repeating the repair
 completes it.
-
-Tests: tests/log/test_log_repair.py.
 """
 
 from __future__ import annotations

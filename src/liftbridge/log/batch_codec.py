@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 COMPRESSIONS = {"none": 0, "lz4": 1, "zstd": 2}
 CODEC_BITS = 0x0007
 ENCRYPTED = 0x0008
-MAX_RAW_LENGTH = 128 << 20  # bytes of records in a batch, as in native/batch.h
+MAX_RAW_LENGTH = 128 << 20  # bytes of records in a batch, as in native/shared/batch.h
 
 NONCE_BYTES = 12
 TAG_BYTES = 16

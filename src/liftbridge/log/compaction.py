@@ -7,7 +7,7 @@ reads the dirty part to find the last offset of every key. Then it reads all seg
 dirty part, to find out what would remain of each. Finally it rewrites those that lose records, or that fit
 together into one file.
 
-Keys are compared by 128 bits of hashes (`native/compact.h`). Records without a key, or with an empty one,
+Keys are compared by 128 bits of hashes (`native/log/compact.h`). Records without a key, or with an empty one,
 stay. If the options allow it, a record with a key and without a value is a tombstone, which deletes its key.
 It is kept for `tombstone_retention_ns` after it first became part of the clean part, so that all readers
 learn of the deletion. An expired record is removed together with the older records of its key, which would

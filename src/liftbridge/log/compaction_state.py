@@ -15,8 +15,6 @@ The file `compaction` in the log's directory, little-endian:
 
 Invariant: the file may be lost. Then everything is dirty and every tombstone is new, so the next run has more
 work.
-
-Tests: tests/log/test_log_compaction.py.
 """
 
 from __future__ import annotations

@@ -3,17 +3,15 @@
 The summary of a segment has the number of its records. If there is one for each offset, no record has to be
 read. Compaction and expiry leave gaps, and then the part of the segment in the range is read. After
 `MAX_BYTES`, the rest is estimated from the summary.
-
-Tests: tests/log/test_log_counting.py.
 """
 
 from __future__ import annotations
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, CorruptBatchError
-from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.log.errors import LogError
 from liftbridge.log.log import Log
 from liftbridge.log.segments import PlainBodies, SealedSegment
+from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 MAX_BYTES = 4 << 20
 READ_BYTES = 1 << 18

@@ -37,7 +37,7 @@ from pathlib import Path
 from liftbridge._log import SEGMENT_HEADER_BYTES, crc32c
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import sync_data, write_all
-from liftbridge.user_text import TextError, decode, suspicion
+from liftbridge.util.user_text import TextError, decode, suspicion
 
 VARIABLE = "LIFTBRIDGE_ENCRYPTION_KEY"
 OLD_KEYS_SETTING = "streams.encryption.old.keys.file"

@@ -11,8 +11,6 @@ Invariants:
 - An offset counts as erased only if no file has its record, also after a power failure.
 - A damaged segment is not changed, because the lost offsets would look like removed ones afterwards.
 - After a crash, each segment has all of the records to erase, or none of them.
-
-Tests: tests/log/test_log_erasure.py.
 """
 
 from __future__ import annotations

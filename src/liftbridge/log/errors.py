@@ -1,8 +1,6 @@
 """The errors of logs. Each message names the file or directory, the position, and what to do.
 
 `LogError` is the base of all. A failed system call that leaves the log usable is an OSError.
-
-Tests: tests/log/test_log_corruption.py.
 """
 
 from __future__ import annotations

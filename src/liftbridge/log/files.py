@@ -4,8 +4,6 @@ A new file is durable after it and its directory were synced, and a new director
 replace a file, the new content is written to a temporary file, synced, renamed, and the directory is synced.
 So after any crash, the file has its old or its new content. Temporary files end in `.tmp`, and the next start
 deletes them.
-
-Tests: tests/log/test_log_power_loss.py.
 """
 
 from __future__ import annotations

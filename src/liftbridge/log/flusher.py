@@ -10,9 +10,10 @@ A sync policy only decides who requests a sync, and when. `always` requests one 
 requests one with a delay, or without a delay once enough bytes wait. `never` requests one only if a log says
 `needs_sync`.
 
-For a request in a reader's turn (`liftbridge.sockets`), the sync starts at the end of the turn. Everything
-that the callbacks send leaves after the last of them. So between an append and its ack there are the sync and
-a change to another thread and back, and no task has to be woken. The task `run` starts all other syncs.
+For a request in a reader's turn (`liftbridge.net.sockets`), the sync starts at the end of the turn.
+Everything that the callbacks send leaves after the last of them. So between an append and its ack there are
+the sync and a change to another thread and back, and no task has to be woken. The task `run` starts all other
+syncs.
 
 Nearly always, only the active segment of a log has to be synced. A thread in C does that for all such logs of
 a flush (`SyncThread`), and the poller notices its end as it notices messages. Worker threads serve the logs
@@ -37,8 +38,8 @@ import trio
 
 from liftbridge._log import SyncThread
 from liftbridge.log.errors import LogError
-from liftbridge.poller import Poller, current_poller
-from liftbridge.sockets import Turn
+from liftbridge.net.poller import Poller, current_poller
+from liftbridge.net.sockets import Turn
 
 if TYPE_CHECKING:
     from outcome import Outcome
@@ -63,7 +64,7 @@ class Flusher:
     """Runs the syncs of all logs of the process.
 
     Arguments:
-        turn: the turns of the readers (`liftbridge.sockets`).
+        turn: the turns of the readers (`liftbridge.net.sockets`).
 
     Attributes:
         counts: the number of syncs for each bucket of `LATENCY_BOUNDS`, and of longer ones.

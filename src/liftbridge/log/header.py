@@ -17,8 +17,6 @@ One block of 4096 bytes in front of the batches, little-endian:
 The rest of the block is zero. The UUID prevents a new stream from adopting the files of a deleted one with
 the same name. The slots are outside of the checksum, because a key is wrapped again while the segment is in
 use.
-
-Tests: tests/log/test_log_corruption.py.
 """
 
 from __future__ import annotations

@@ -23,8 +23,6 @@ For a sealed segment it replaces a scan if the file has exactly the size in the 
 it is a point from which the scan can start. If anything is wrong with an index, it is ignored, and the
 segment is scanned. The bytes of a segment never change. So the index proves that they were on disk, and a log
 that lacks some of them is damaged, whatever the reason.
-
-Tests: tests/log/test_log_corruption.py.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ _MAGIC = b"LBINDEX2"
 _FIELDS = struct.Struct("<8s16sqqQQIIQQqqQqQ")
 _EPOCH = struct.Struct("<Qq")
 _CHECKSUM = struct.Struct("<I")
-_BATCH_START = struct.Struct("<4xII")  # length and CRC (`native/batch.h`)
+_BATCH_START = struct.Struct("<4xII")  # length and CRC (`native/shared/batch.h`)
 _DIGEST_BYTES = 16
 _MAX_EPOCHS = 1 << 16  # in a valid index file
 

@@ -3,7 +3,7 @@
 `liftbridge log verify` and `liftbridge log dump` use it. It is a second reader of the format, and shares no
 code with that of the server (`layout.py` says why). It reads the files in the order of their offsets, one
 batch at a time, and yields what it finds, with a `Finding` for each deviation. The order in which the server
-writes decides what is damage (docs/storage.md):
+writes decides what is damage (docs/internals/storage.md):
 
 - Only the end of the last file may lack unsynced data. A bad batch there, without a good one after it, is an
   incomplete write, which the next start truncates. A bad batch anywhere else, or one that was synced

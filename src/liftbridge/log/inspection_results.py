@@ -1,8 +1,6 @@
 """The results of an inspection: segments, batches, indexes, findings, and their totals.
 
 They are plain values. Only `Batch.records` does work: it opens and parses the body of a batch on request.
-
-Tests: tests/log/test_log_inspect.py.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ class Finding:
     """A deviation from a valid log.
 
     Attributes:
-        kind: a stable name for programs. docs/cli.md lists them.
+        kind: a stable name for programs. docs/guides/cli.md lists them.
         damage: whether something that was written is missing or has changed. Otherwise the finding is a
             remark.
         path: the file or the directory.

@@ -14,7 +14,7 @@ import time
 from liftbridge._log import ATTRIBUTE_MESSAGE_IDS, ATTRIBUTE_NUMBERS, LogError
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.state import LogState
-from liftbridge.quantities import INT64_MAX
+from liftbridge.util.quantities import INT64_MAX
 
 # A start reads the numbers of producers so far back from the end of the log. A client with an older message
 # gets an error, which says that the message may have been stored.

@@ -1,13 +1,11 @@
 """A second implementation of the format of log files, for the tools that inspect logs.
 
-The server reads and writes this format with the C core (`native/batch.h`, `native/segment.h`), `header.py`
-and `index.py`. This module shares no code with them except the checksums, so that a defect in one of the two
-shows as a difference. The fields are documented there, and this module has the constants.
+The server reads and writes this format with the C core (`native/shared/batch.h`, `native/log/segment.h`),
+`header.py` and `index.py`. This module shares no code with them except the checksums, so that a defect in one
+of the two shows as a difference. The fields are documented there, and this module has the constants.
 
 Invariants: the input may be arbitrary bytes. No length is used before it was compared with the available
 data, and invalid bytes raise nothing but FormatError.
-
-Tests: tests/log/test_log_inspect.py.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ A log is a directory of segments. `Log` has the parts that work with them:
 - `maintenance` has retention, truncation, compaction, erasure and repair (`maintenance.py`).
 
 Each part says which threads may call it. The attributes of `Log` can be read in any thread.
-
-Tests: tests/log/test_log_machine.py.
 """
 
 from __future__ import annotations
@@ -18,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, KnownMessages
+from liftbridge.core.epochs import epochs_of
 from liftbridge.log.encryption_keys import Keyring
-from liftbridge.log.epochs import epochs_of
 from liftbridge.log.known import learn_known
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.options import LogOptions

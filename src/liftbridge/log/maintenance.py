@@ -17,7 +17,7 @@ meanwhile. One of them runs at a time, and the others wait.
 Locks are taken in this order: that of `LogMaintenance`, `LogReader.opening`, `LogWriter.sync_lock`, and
 `LogState.lock`.
 
-Tests: tests/log/test_log_retention.py, tests/log/test_log_epochs.py.
+Tests: tests/log/test_log_retention.py, tests/core/test_epochs.py.
 """
 
 from __future__ import annotations

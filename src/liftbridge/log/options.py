@@ -1,7 +1,4 @@
-"""The options of one log: segment size, retention, compression, encryption and compaction.
-
-Tests: tests/log/test_log_retention.py.
-"""
+"""The options of one log: segment size, retention, compression, encryption and compaction."""
 
 from __future__ import annotations
 

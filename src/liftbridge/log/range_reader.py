@@ -4,8 +4,6 @@ The range comes in pieces. A piece has all that this log has of its offsets, or 
 here as well, so that the other replica can ask somebody else for exactly these.
 
 Invariant: offsets count as removed only if retention or compaction has removed their records here.
-
-Tests: tests/log/test_log_range_repair.py.
 """
 
 from __future__ import annotations

@@ -14,8 +14,6 @@ files have, and erase it themselves.
 
 Damage is local. What recovery or a read finds damaged is a hole in the offsets. Reads there raise
 CorruptBatchError, and all other reads continue.
-
-Tests: tests/log/test_log_machine.py.
 """
 
 from __future__ import annotations

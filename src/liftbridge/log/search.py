@@ -8,8 +8,6 @@ Invariants:
 - The reads return the same messages as `LogReader` does with the filter.
 - Each read ends in a batch that it has checked, so the filter knows the time of the log there.
 - A forecast is about committed offsets only. Their records can disappear and never change, so it stays true.
-
-Tests: tests/log/test_log_summaries.py.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ Invariants:
   master key.
 - If the master key of a segment is missing, the log does not open, because the content is neither lost nor
   skipped. If the data key of a segment is damaged, the log opens, and the encrypted batches count as damage.
-
-Tests: tests/log/test_log_encryption.py.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ directory.
 
 Invariants: whatever the content, each step moves forward, and the scan ends at the size that the file had
 when it was opened. It keeps one batch in memory.
-
-Tests: tests/log/test_log_inspect.py.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ so segments on another disk or machine need only another store. The active segme
 repair write, are always files in the directory of the log.
 
 Invariant: a store never changes the bytes of a segment.
-
-Tests: tests/log/test_log_segment_store.py.
 """
 
 from __future__ import annotations

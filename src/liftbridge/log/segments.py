@@ -6,8 +6,6 @@ longest time. A reader has its own reference, so no file closes during a read.
 
 A damaged segment can still be read. A scan continues after damage, up to the end of the file. The damaged
 parts are the holes of the segment, and only reads in them fail.
-
-Tests: tests/log/test_log_recovery.py.
 """
 
 from __future__ import annotations

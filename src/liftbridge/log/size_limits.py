@@ -10,8 +10,6 @@ only after that does the copy get its name. A start that finds both files delete
 interrupted retention (`start_note.py`).
 
 Invariant: the copy has the same bytes and the same data key, and is verified before the old segment goes.
-
-Tests: tests/log/test_log_size_limits.py.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ Invariants:
 - The ranges of the segments are contiguous. Each change replaces `segments` as a whole. So whoever has read
   it once sees a consistent log, without a lock.
 - `segments` and the active segment change only while `lock` is held.
-
-Tests: tests/log/test_log_machine.py.
 """
 
 from __future__ import annotations

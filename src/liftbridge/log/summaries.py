@@ -2,7 +2,7 @@
 
 Appends know nothing of summaries. The first search that needs one makes it, instead of checking the records.
 A summary describes a chunk: about `CHUNK_BYTES` of a segment. So the active segment has summaries, too,
-except for its last chunk. `native/summary.h` has their contents.
+except for its last chunk. `native/log/summary.h` has their contents.
 
 `<base offset>.summary` is a sparse file. Chunk n has the slot at n * `SLOT_BYTES`, little-endian:
 
@@ -22,8 +22,6 @@ Invariants:
 - A slot counts only for the batches that it was made of. Released versions truncate and replace segments, and
   leave the file. The identity has the header of the batch after the chunk, whose CRC covers the CRCs before.
 - A file does not outlive its segment, and no write to it follows `Log.close`.
-
-Tests: tests/log/test_log_summaries.py.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Invariants:
 - The log continues in a new segment. So deleted records cannot reappear after new ones, and no nonce is used
   twice.
 
-Tests: tests/log/test_log_epochs.py.
+Tests: tests/core/test_epochs.py.
 """
 
 from __future__ import annotations

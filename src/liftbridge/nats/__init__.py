@@ -1,1 +1,1 @@
-"""NATS: connections, subscriptions, and the embedded server."""
+"""The NATS server that is installed with liftbridge. Connections to NATS are in `liftbridge.net.nats`."""

@@ -33,7 +33,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from liftbridge.processes import OWN_GROUP, guarded
+from liftbridge.util.processes import OWN_GROUP, guarded
 
 DEFAULT_HOST = "0.0.0.0"
 DEFAULT_PORT = 4222

@@ -2,8 +2,6 @@
 jumps.
 
 Invariant: `monotonic` never goes back, even when its rate changes.
-
-Tests: tests/sim/test_sim_world.py.
 """
 
 from __future__ import annotations

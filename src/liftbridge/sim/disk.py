@@ -16,8 +16,6 @@ is gone. `fuse` kills the process within a sequence of writes, so that crashes h
 
 Invariant: data that a finished sync has covered is never lost, except through `flip`, `shorten` and `wipe`,
 which damage the disk on purpose.
-
-Tests: tests/sim/test_sim_world.py.
 """
 
 from __future__ import annotations

@@ -9,8 +9,6 @@ Two faults go further. A *held* message arrives seconds later, when the term has
 sends old messages to the same receiver again, even after restarts.
 
 Invariant: a message arrives unchanged at the host that it was sent to, or not at all.
-
-Tests: tests/sim/test_sim_world.py.
 """
 
 from __future__ import annotations

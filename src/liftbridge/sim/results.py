@@ -1,7 +1,4 @@
-"""The result of a run.
-
-Tests: tests/sim/test_sim_cluster.py.
-"""
+"""The result of a run."""
 
 from __future__ import annotations
 

@@ -4,8 +4,6 @@ Times are whole microseconds, because sums of floats depend on their order. Even
 in the order in which they were scheduled, so a run has only one order.
 
 Invariant: time never goes back, and advances only in `run` and `step`.
-
-Tests: tests/sim/test_sim_world.py.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 There are two kinds of runs: Raft alone, and whole clusters. If the caller names no profile, all profiles of
 the kind take turns, so that any range of seeds covers all of them.
-
-Tests: tests/sim/test_sim_cluster.py.
 """
 
 from __future__ import annotations
@@ -14,7 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from liftbridge.sim import cluster, consensus
+from liftbridge.sim.cluster import cluster
+from liftbridge.sim.raft import consensus
 from liftbridge.sim.results import Result
 
 KINDS: Final[Mapping[str, tuple[str, ...]]] = {

@@ -5,7 +5,8 @@
 
     orders = polars.DataFrame(table("orders", source="orders.backup", value="json"))
 
-docs/tables.md shows the rest. This is a package of its own because the client imports no code of the server.
+docs/guides/tables.md shows the rest. This is a package of its own because the client imports no code of the
+server.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from pathlib import Path
 from typing import Literal
 
 from liftbridge.backup import is_url
-from liftbridge.client.subscription import OnGap
-from liftbridge.client.table import Table, TableError
-from liftbridge.client.table_query import Query, Start
+from liftbridge.client._subscribe.subscription import OnGap
+from liftbridge.client._tables.query import Query, Start
+from liftbridge.client._tables.table import Table, TableError
 from liftbridge.client.values import StopPosition
 
 __all__ = ["table", "Table", "TableError"]

@@ -3,8 +3,6 @@
 The file has no index, so a scan reads it from the beginning until it has all its partitions.
 
 Invariant: a file that was replaced since the table was made is an error, because it has other rows.
-
-Tests: tests/tables/test_tables_files.py.
 """
 
 from __future__ import annotations
@@ -16,13 +14,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from liftbridge._table import Span, frames_of_backup
 from liftbridge.backup.file_format import BackupFileError, check_complete, gap_text, read_blocks
+from liftbridge.client._subscribe.subscription import logger
+from liftbridge.client._tables.query import Query
+from liftbridge.client._tables.table import Piece, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
-from liftbridge.client.subscription import logger
-from liftbridge.client.table import Piece, TableError
-from liftbridge.client.table_query import Query
 from liftbridge.client.values import Gap
+from liftbridge.native._table import Span, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
 
 

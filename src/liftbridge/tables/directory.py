@@ -3,8 +3,6 @@
 The metadata journal tells which directory a stream has. `partition_files.py` reads the logs in it.
 
 Invariant: nothing in the data directory is changed or locked, so a server may run on it.
-
-Tests: tests/tables/test_tables_files.py.
 """
 
 from __future__ import annotations
@@ -17,20 +15,20 @@ from collections.abc import Container, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from liftbridge._table import Span
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.metadata.journal_format import JournalError
 from liftbridge.broker.metadata.journal_recovery import Recovery
+from liftbridge.client._tables.query import Query
+from liftbridge.client._tables.table import Piece, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
-from liftbridge.client.table import Piece, TableError
-from liftbridge.client.table_query import Query
 from liftbridge.client.values import Gap
+from liftbridge.core.metadata import operations
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.raft import EntryKind
 from liftbridge.log.errors import LogError
-from liftbridge.metadata import operations
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.state import ClusterState
-from liftbridge.raft import EntryKind
+from liftbridge.native._table import Span
+from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.tables.partition_files import PartitionFiles
 
 

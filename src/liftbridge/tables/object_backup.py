@@ -14,15 +14,15 @@ from collections.abc import Container, Generator, Iterator
 from contextlib import contextmanager
 from itertools import dropwhile
 
-from liftbridge._table import Span
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.objects.reading import Reader, objects_until
 from liftbridge.backup.reporting import BackupError, Failure
+from liftbridge.client._subscribe.subscription import logger
+from liftbridge.client._tables.query import LATEST, Query
+from liftbridge.client._tables.table import Piece, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
-from liftbridge.client.subscription import logger
-from liftbridge.client.table import Piece, TableError
-from liftbridge.client.table_query import LATEST, Query
 from liftbridge.client.values import Gap
+from liftbridge.native._table import Span
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.tables.backup import concerns, taken
 

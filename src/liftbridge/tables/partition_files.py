@@ -5,8 +5,6 @@ they are listed again when one is gone.
 
 Invariant: offsets are left out only if compaction or expiry has removed their messages. Those that retention
 has removed are reported, and damage is an error.
-
-Tests: tests/tables/test_tables_files.py.
 """
 
 from __future__ import annotations
@@ -20,10 +18,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
-from liftbridge._table import Span
-from liftbridge.client.subscription import logger
-from liftbridge.client.table import TableError
-from liftbridge.client.table_query import EARLIEST
+from liftbridge.client._subscribe.subscription import logger
+from liftbridge.client._tables.query import EARLIEST
+from liftbridge.client._tables.table import TableError
 from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import Keyring, MasterKeyError, MissingKeyError, key_of
 from liftbridge.log.errors import LogError
@@ -32,6 +29,7 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import load_index, read_summary
 from liftbridge.log.segments import scan_through, scan_to
 from liftbridge.log.start_note import read_start
+from liftbridge.native._table import Span
 
 _NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
 

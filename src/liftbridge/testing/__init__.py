@@ -1,6 +1,6 @@
 """A real server for tests; `pytest_liftbridge` makes it the pytest fixture `liftbridge`.
 
-`server` starts it, `fixture` has what a test uses. docs/client.md shows both.
+`server` starts it, `fixture` has what a test uses. docs/guides/client.md shows both.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """What a test gets as the fixture `liftbridge`: addresses, a client, and helpers to publish and to wait.
 
 Invariant: a test finds no stream of an earlier test. Streams of fixtures with a wider scope stay.
-
-Tests: tests/testing/test_pytest_plugin.py.
 """
 
 from __future__ import annotations
@@ -15,9 +13,9 @@ import anyio
 import anyio.to_thread
 
 from liftbridge.client import Client as AsyncClient
+from liftbridge.client._sync.client import run_with
 from liftbridge.client.errors import NotFoundError, StreamExistsError
 from liftbridge.client.sync import Ack, Client, Message, Outgoing
-from liftbridge.client.sync_client import run_with
 from liftbridge.testing import workers
 from liftbridge.testing.server import Server
 

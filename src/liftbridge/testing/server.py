@@ -4,8 +4,6 @@ Invariants:
 
 - It listens on this machine only, on ports that the system chooses.
 - It ends with the process that has started it, even if that process is killed.
-
-Tests: tests/testing/test_pytest_plugin.py.
 """
 
 from __future__ import annotations
@@ -20,8 +18,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from liftbridge.launcher import COMMAND, Readiness
-from liftbridge.processes import OWN_GROUP, guarded
+from liftbridge.util.launcher import COMMAND, Readiness
+from liftbridge.util.processes import OWN_GROUP, guarded
 
 _START_SECONDS = 60.0
 _STOP_SECONDS = 10.0

@@ -1,7 +1,4 @@
-"""Runs the worker of an application beside a test, and stops it as a service manager would.
-
-Tests: tests/testing/test_pytest_plugin.py.
-"""
+"""Runs the worker of an application beside a test, and stops it as a service manager would."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from liftbridge.client.queues.sigterm import SIGTERM
+from liftbridge.client._queues.sigterm import SIGTERM
 
 
 @contextmanager

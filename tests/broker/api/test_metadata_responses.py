@@ -11,9 +11,9 @@ import trio
 
 from liftbridge.broker.api.metadata_responses import MetadataResponses, describe_partition
 from liftbridge.broker.connections.own_addresses import OwnAddresses
-from liftbridge.metadata.broker_operations import RegisterBroker, UnfenceBroker
-from liftbridge.metadata.model import StreamSettings
-from liftbridge.metadata.operations import (
+from liftbridge.core.metadata.broker_operations import RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.operations import (
     AddPartitions,
     CreateStream,
     DeleteStream,
@@ -21,8 +21,8 @@ from liftbridge.metadata.operations import (
     PauseStream,
     SetStreamReadonly,
 )
-from liftbridge.metadata.placement import Placement
-from liftbridge.metadata.state import ClusterState
+from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import api_pb2
 
 HERE = "here"

@@ -14,12 +14,12 @@ from secured import MODEL
 import liftbridge.client
 from liftbridge.broker.authz import Audit, Authorizer, identity_of
 from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER, CLUSTER_RPCS, RECORD_SUBJECT, RPCS
+from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, queue_pb2
-from liftbridge.rpc import CallContext, RpcFailedError, StatusCode
 
 SERVICE = api_pb2.DESCRIPTOR.services_by_name["API"]
 QUEUES = queue_pb2.DESCRIPTOR.services_by_name["Queue"]
-DOCUMENT = Path(__file__).parents[3] / "docs" / "security.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "operations" / "security.md"
 
 
 def call(method: str, name: str = "joe") -> CallContext:

@@ -7,10 +7,10 @@ import pytest
 import trio
 import trio.testing
 
-from liftbridge import tokens
 from liftbridge.broker.authz import TokenClients, token_clients
-from liftbridge.rpc import CallContext, RpcFailedError, StatusCode, Undecided
-from liftbridge.tokens import NEVER, Entry, TokenFileError
+from liftbridge.broker.authz import token_file as tokens
+from liftbridge.broker.authz.token_file import NEVER, Entry, TokenFileError
+from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode, Undecided
 
 PASSWORD = "correct horse battery"
 

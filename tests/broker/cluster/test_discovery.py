@@ -12,9 +12,9 @@ from harness import Nats
 
 from liftbridge.broker.cluster import discovery as discovery_module
 from liftbridge.broker.cluster.discovery import Announcement, AnnouncementError, Discovery, decode
-from liftbridge.nats.asyncio_bridge import BRIDGE
-from liftbridge.nats.connection import NatsConnection
-from liftbridge.nats.transport import NatsCredentials
+from liftbridge.net.nats.asyncio_bridge import BRIDGE
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.transport import NatsCredentials
 from liftbridge.proto import internal_pb2
 
 CLUSTER = uuid.UUID(int=7)

@@ -10,12 +10,12 @@ import pytest
 import trio
 from harness import Nats
 
-from liftbridge._wire import CollectingSink
 from liftbridge.broker.cluster import duplicate_ids as module
 from liftbridge.broker.cluster.duplicate_ids import DuplicateError, Duplicates
-from liftbridge.nats.asyncio_bridge import BRIDGE
-from liftbridge.nats.connection import NatsConnection
-from liftbridge.nats.transport import NatsCredentials
+from liftbridge.native._wire import CollectingSink
+from liftbridge.net.nats.asyncio_bridge import BRIDGE
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.transport import NatsCredentials
 
 SECRET = b"of the cluster"
 LOW, HIGH = uuid.UUID(int=1), uuid.UUID(int=2)

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.broker.cluster.membership import Add, Demote, Promote, Remove, changes
-from liftbridge.metadata.broker_operations import Ended
-from liftbridge.metadata.brokers import Broker, BrokerState
-from liftbridge.raft import Members
+from liftbridge.core.metadata.broker_operations import Ended
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.raft import Members
 
 ACTIVE, FENCED, REMOVED = BrokerState.ACTIVE, BrokerState.FENCED, BrokerState.REMOVED
 

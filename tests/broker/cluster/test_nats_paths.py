@@ -11,7 +11,7 @@ from waiting import until_async
 from liftbridge.broker.cluster import nats_paths
 from liftbridge.broker.cluster.nats_paths import NatsPaths
 from liftbridge.broker.metadata.forwarding import UnreachableError
-from liftbridge.nats.gaps import Gaps
+from liftbridge.net.nats.gaps import Gaps
 
 
 class Network:

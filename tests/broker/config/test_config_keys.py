@@ -1,4 +1,4 @@
-"""docs/configuration.md contains every key with its real default."""
+"""docs/reference/configuration.md contains every key with its real default."""
 
 import re
 from dataclasses import replace
@@ -10,7 +10,7 @@ import yaml
 from liftbridge.broker.config import ConfigError, all_keys, load
 from liftbridge.cli.flags import help_text
 
-DOCUMENT = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).parents[3] / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
 ROWS = re.findall(r"^\| `([a-z.]+)` \| [a-z:]+ \| (.+?) \|", DOCUMENT, re.MULTILINE)
 
 

@@ -7,11 +7,11 @@ import pytest
 
 from liftbridge.broker.config import load
 from liftbridge.broker.config.partition_settings import partition_settings
-from liftbridge.metadata.model import StreamSettings
-from liftbridge.metadata.operations import CreateStream
-from liftbridge.metadata.placement import Placement
-from liftbridge.metadata.state import ClusterState
-from liftbridge.quantities import parse_duration
+from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.operations import CreateStream
+from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.util.quantities import parse_duration
 
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "sixteen bytes ok"}
 

@@ -109,5 +109,5 @@ def test_yaml_tags_construct_no_objects(text: str) -> None:
 
 def test_documented_file_size_limit_is_real() -> None:
     assert MAX_FILE_BYTES == 64 * 1024
-    text = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[3] / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
     assert "64 KiB" in text and str(sources.MAX_DEPTH) in text

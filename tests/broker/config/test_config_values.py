@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from liftbridge.broker.config import values
 from liftbridge.broker.config.values import ConfigError, Kind, ListenAddress, Raw, Setting
-from liftbridge.quantities import DAY, HOUR, MINUTE, parse_duration, parse_size
+from liftbridge.util.quantities import DAY, HOUR, MINUTE, parse_duration, parse_size
 
 
 def read(kind: Kind, raw: Raw) -> object:

@@ -8,7 +8,7 @@ from liftbridge import __version__
 from liftbridge.broker.datadir.format_version import BARRIER_FILE, store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import Journal
-from liftbridge.metadata.features import FEATURE_LEVEL, first_release_with
+from liftbridge.core.metadata.features import FEATURE_LEVEL, first_release_with
 
 
 def version_of(path) -> int:

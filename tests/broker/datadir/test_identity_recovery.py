@@ -9,8 +9,8 @@ from journals import CLUSTER, append, entry, snapshot_of
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import Journal
-from liftbridge.metadata.broker_operations import RegisterBroker
-from liftbridge.metadata.state import ClusterState
+from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.core.metadata.state import ClusterState
 
 NODE, OTHER = 77, 78
 

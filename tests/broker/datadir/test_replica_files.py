@@ -8,11 +8,11 @@ import pytest
 
 from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
 from liftbridge.broker.datadir.replica_inventory import Inventory
-from liftbridge.metadata.broker_operations import FenceBroker, RegisterBroker, UnfenceBroker
-from liftbridge.metadata.model import StreamSettings
-from liftbridge.metadata.operations import CreateStream
-from liftbridge.metadata.placement import Placement
-from liftbridge.metadata.state import ClusterState
+from liftbridge.core.metadata.broker_operations import FenceBroker, RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.operations import CreateStream
+from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.state import ClusterState
 
 STREAM, UNKNOWN, DELETED = uuid.UUID(int=1), uuid.UUID(int=2), uuid.UUID(int=3)
 

@@ -12,8 +12,8 @@ from liftbridge.broker.internal_streams.cursor_index import CursorIndex
 from liftbridge.broker.internal_streams.cursor_positions import Position, encode
 from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, TableError
 from liftbridge.broker.partitions.partition import State
-from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import message_frame
 
 MEMORY = 100_000
 READ_AT_ONCE = 500

@@ -17,8 +17,8 @@ from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, LostError, UnreachableError
 from liftbridge.broker.metadata.initial_journal import JoinCluster, create_initial_journal
 from liftbridge.broker.metadata.journal import Journal
-from liftbridge.metadata.broker_operations import Ended, RegisterBroker, UnfenceBroker
-from liftbridge.raft import (
+from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker, UnfenceBroker
+from liftbridge.core.raft import (
     Entry,
     EntryKind,
     Members,

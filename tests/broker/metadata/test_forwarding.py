@@ -20,10 +20,10 @@ from liftbridge.broker.metadata.forwarding import (
     answer_not_controller,
     decode_answer,
 )
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.operations import DeleteStream, JoinGroup, PauseStream
-from liftbridge.metadata.state import ClusterState
-from liftbridge.raft import Members, Snapshot, SnapshotMeta
+from liftbridge.core.metadata.operations import DeleteStream, JoinGroup, PauseStream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.raft import Members, Snapshot, SnapshotMeta
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 
 async def test_change_is_visible_on_the_asked_server_at_once(tmp_path):

@@ -16,11 +16,11 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT, Controller, ControllerStartError
 from liftbridge.broker.metadata.journal import Journal, JournalError
 from liftbridge.broker.metadata.raft_node import REPLAY_SECONDS, REPLAY_TO_SNAPSHOT
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.model import StreamSettings
-from liftbridge.metadata.operations import CreateStream, DeleteStream
+from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.operations import CreateStream, DeleteStream
+from liftbridge.core.raft import Entry, EntryKind
 from liftbridge.proto import internal_pb2
-from liftbridge.raft import Entry, EntryKind
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 NOW = 1_700_000_000_000_000_000
 NO_KEY = "LIFTBRIDGE_ENCRYPTION_KEY is not set"

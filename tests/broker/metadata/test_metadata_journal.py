@@ -462,7 +462,7 @@ append(journal, 4, b"operation 4")
 
 
 def test_full_disk_refuses_only_operations(tmp_path):
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "support")}
     subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path / "metadata")], check=True, env=environment)
     assert state_of(tmp_path / "metadata") == (4, numbered(4))
 

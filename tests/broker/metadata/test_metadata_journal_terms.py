@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from journals import CLUSTER, NODE, entry, filled, numbered, read, snapshot_of, state_of
 
 from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered
-from liftbridge.raft import Entry, HardState
+from liftbridge.core.raft import Entry, HardState
 
 
 def recovered_from(directory: Path) -> Recovered:

@@ -14,7 +14,7 @@ from journals import CLUSTER
 from liftbridge.broker.metadata import raft_node as consensus_module
 from liftbridge.broker.metadata.journal import Journal, JournalError
 from liftbridge.broker.metadata.raft_node import BusyError, MembersError, NotLeadingError, RaftNode, Role
-from liftbridge.raft import (
+from liftbridge.core.raft import (
     Entry,
     EntryKind,
     Members,

@@ -11,7 +11,7 @@ import trio
 
 from liftbridge.broker.partitions.auto_pause import RETRY_DELAY, AutoPause, is_idle, seconds_until_idle
 from liftbridge.broker.partitions.partition import State
-from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 MILLISECOND = 1_000_000
 

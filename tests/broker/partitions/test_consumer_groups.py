@@ -13,9 +13,9 @@ from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.journal import Journal, JournalError
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroups, Liveness
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.operations import ChangeGroupCoordinator, CreateStream, JoinGroup, LeaveGroup
-from liftbridge.metadata.placement import Placement
+from liftbridge.core.metadata.operations import ChangeGroupCoordinator, CreateStream, JoinGroup, LeaveGroup
+from liftbridge.core.metadata.placement import Placement
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 SECOND = 10**9
 FOUR = (Placement(("node1",), "node1"),) * 4

@@ -3,8 +3,8 @@
 from nats_connections import Inbox, connected, publish, start
 
 from liftbridge.broker.partitions.ingest import FLOOD_MESSAGES, Ingest
-from liftbridge.nats.connection import NatsConnection
-from liftbridge.nats.transport import NatsCredentials
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.transport import NatsCredentials
 
 
 class Partition(Inbox):

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from liftbridge._wire import Timeline
+from liftbridge.native._wire import Timeline
 
 UNKNOWN = 0
 MOST_ENTRIES = 1 << 16

@@ -2,7 +2,7 @@
 
 import pytest
 
-from liftbridge._wire import TrafficMeter
+from liftbridge.native._wire import TrafficMeter
 
 
 def test_steady_rate_is_measured_after_one_second():

@@ -8,13 +8,13 @@ from peers_support import Node, greet, linked, net, own, stranger
 
 from liftbridge.broker.peers.call_pipe import SERVICE
 from liftbridge.broker.peers.model import Purpose
-from liftbridge.client.connection import open_connection
+from liftbridge.client._connections.connection import open_connection
 from liftbridge.client.errors import ResourceExhaustedError, RpcError, StatusCode
 from liftbridge.client.options import Options
-from liftbridge.grpc_messages import message_frame
-from liftbridge.rpc import Limits, rpc_error
-from liftbridge.rpc import StatusCode as ServerStatus
-from liftbridge.rpc import server as rpc_server
+from liftbridge.net.rpc import Limits, rpc_error
+from liftbridge.net.rpc import StatusCode as ServerStatus
+from liftbridge.net.rpc import server as rpc_server
+from liftbridge.protocol.grpc_messages import message_frame
 
 
 async def fetch(node):

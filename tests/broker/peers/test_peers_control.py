@@ -14,9 +14,9 @@ from liftbridge.broker.peers.control import _QUESTION, _QUESTION_HEAD
 from liftbridge.broker.peers.model import Purpose
 from liftbridge.broker.peers.priority_queues import Priority
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.grpc_messages import message_frame
-from liftbridge.raft import SnapshotChunk, SnapshotMeta, encode_message
-from liftbridge.raft.messages import Members
+from liftbridge.core.raft import SnapshotChunk, SnapshotMeta, encode_message
+from liftbridge.core.raft.messages import Members
+from liftbridge.protocol.grpc_messages import message_frame
 
 
 async def two(made, **options):

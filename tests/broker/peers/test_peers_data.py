@@ -27,9 +27,9 @@ from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.data import FollowLink
 from liftbridge.broker.peers.model import Purpose
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.grpc_messages import message_frame
-from liftbridge.replication.codec import FollowerCodec
-from liftbridge.replication.messages import NEVER, Accepted, Fence, Fenced
+from liftbridge.core.replication.codec import FollowerCodec
+from liftbridge.core.replication.messages import NEVER, Accepted, Fence, Fenced
+from liftbridge.protocol.grpc_messages import message_frame
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from peers_support import CLUSTER, HOST, SECRET, Ends, Node, greet, linked, net,
 from liftbridge.broker.peers import HandshakeError, LinkError, Reason, link_limits
 from liftbridge.broker.peers.handshake import Handshake, check_certificate
 from liftbridge.broker.peers.model import Purpose
-from liftbridge.grpc_messages import message_frame
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.grpc_messages import message_frame
 
 LINKS = [Purpose.CONTROL, Purpose.DATA]
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.priority_queues import Priority, Reassembler, SendQueues
-from liftbridge.rpc.peer_calls import split
+from liftbridge.net.rpc.peer_calls import split
 
 
 def taken(out):

@@ -26,9 +26,9 @@ from peers_support import (
     wait_idle,
 )
 
-from liftbridge import poller
 from liftbridge.broker.peers import LinkError, Reason
 from liftbridge.broker.peers.model import Purpose
+from liftbridge.net import poller
 
 KEY = (uuid.UUID(int=11), 0)
 

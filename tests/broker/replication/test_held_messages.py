@@ -13,16 +13,16 @@ import trio.testing
 from harness import Nats
 
 from liftbridge._log import BatchBuilder
-from liftbridge._wire import PartitionSink
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.replication import held_messages as succession
 from liftbridge.broker.replication.held_messages import JOIN, TAKE, HeldMessages
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.metadata.operation_format import OperationError
-from liftbridge.nats.asyncio_bridge import BRIDGE
-from liftbridge.nats.connection import NatsConnection
-from liftbridge.nats.transport import NatsCredentials
+from liftbridge.core.metadata.operation_format import OperationError
+from liftbridge.native._wire import PartitionSink
+from liftbridge.net.nats.asyncio_bridge import BRIDGE
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.transport import NatsCredentials
 
 KEY = uuid.UUID(int=1), 0
 

@@ -6,7 +6,7 @@ import trio
 from replication_cases import STREAM, data, follower, log_of
 
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
-from liftbridge.replication.leader_progress import LeaderProgress
+from liftbridge.core.replication.leader_progress import LeaderProgress
 
 
 class Followed:

@@ -15,11 +15,11 @@ from liftbridge._log import BatchBuilder
 from liftbridge.broker.peers import FollowLink, link_limits
 from liftbridge.broker.replication import followers
 from liftbridge.broker.replication.replicator import Replicator
+from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.messages import Accepted, Data, Fence, Fenced
 from liftbridge.log import Log, LogOptions
-from liftbridge.metadata.model import Guarantees, Partition
-from liftbridge.metadata.state import ClusterState
-from liftbridge.replication.lease import Lease
-from liftbridge.replication.messages import Accepted, Data, Fence, Fenced
 
 EPOCH = 4
 

@@ -1,4 +1,5 @@
-"""Incremental backups in object storage: S3, Google Cloud Storage, Azure. docs/backup.md is the manual.
+"""Incremental backups in object storage: S3, Google Cloud Storage, Azure. docs/operations/backup.md is the
+manual.
 
 store.py        requests to the storage, and their errors
 manifest.py     the names and the contents of objects

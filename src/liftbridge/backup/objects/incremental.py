@@ -32,7 +32,6 @@ import trio
 
 from liftbridge import client as lc
 from liftbridge.backup.export import Advance, Export
-from liftbridge.backup.messages import checksum_of, expiry_of, offset_of, stored_form
 from liftbridge.backup.objects.manifest import (
     Manifest,
     data_name,
@@ -40,6 +39,7 @@ from liftbridge.backup.objects.manifest import (
 )
 from liftbridge.backup.objects.store import Listed, Store
 from liftbridge.backup.reporting import Reporter
+from liftbridge.broker.stream_state.messages import checksum_of, expiry_of, offset_of, stored_form
 from liftbridge.proto import api_pb2, backup_pb2
 
 OBJECT_BYTES = 16 << 20

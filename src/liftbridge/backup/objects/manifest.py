@@ -24,8 +24,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from liftbridge.backup.file_format import BackupFileError, BackupWriter, read_blocks
-from liftbridge.backup.messages import checksum_of
 from liftbridge.backup.objects.store import Store
+from liftbridge.broker.stream_state.messages import checksum_of
 from liftbridge.proto import backup_pb2
 
 MANIFESTS, DATA = "backups", "data"

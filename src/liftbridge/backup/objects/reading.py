@@ -21,7 +21,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 
 from liftbridge.backup.file_format import BackupFileError
-from liftbridge.backup.messages import checksum_of, offset_of
 from liftbridge.backup.objects.leases import Lease
 from liftbridge.backup.objects.manifest import (
     DATA,
@@ -32,9 +31,10 @@ from liftbridge.backup.objects.manifest import (
 )
 from liftbridge.backup.objects.store import Address, MissingError, Store, StoreError
 from liftbridge.backup.reporting import BackupError, Failure
-from liftbridge.formatting import time_as_text
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.broker.stream_state.messages import checksum_of, offset_of
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.util.formatting import time_as_text
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 AHEAD = 3
 _LIST = "`liftbridge restore {} --list` shows the backups"

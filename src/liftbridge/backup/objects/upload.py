@@ -28,9 +28,9 @@ from liftbridge.backup.objects.manifest import DATA, Manifest, backup_of, manife
 from liftbridge.backup.objects.pruning import prune
 from liftbridge.backup.objects.store import Address, MissingError, Store, TakenError
 from liftbridge.backup.reporting import BackupError, Failure, Reporter
-from liftbridge.formatting import counted
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import backup_pb2
+from liftbridge.util.formatting import counted
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 WATCH_SECONDS = 1.0
 

@@ -5,17 +5,17 @@ inbox must not be a subject of the servers. With authorization, no stream may re
 client could write into streams that it may not publish to. Without authorization, every client may publish
 everywhere, and recording acks is a way to keep them.
 
-Tests: tests/server/test_server_rights.py.
+Tests: tests/system/server/test_server_rights.py.
 """
 
 from __future__ import annotations
 
-from liftbridge._wire import RouteTable
 from liftbridge.broker.authz import Authorizer
-from liftbridge.metadata.recorded_subjects import RecordedSubjects
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import belongs_to_servers, check_ack_inbox, shown
-from liftbridge.rpc import CallContext, StatusCode, rpc_error
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import belongs_to_servers, check_ack_inbox, shown
+from liftbridge.native._wire import RouteTable
+from liftbridge.net.rpc import CallContext, StatusCode, rpc_error
 
 
 class AckInboxes:

@@ -3,13 +3,13 @@ rebalancing.
 
 An operator can ask any broker. That broker creates an operation from current metadata and commits it like
 any other (`metadata/controller.py`). If a change needs further operations, the controller continues with
-them by itself (`metadata/controller_decisions.py`), even after a change of controller. A call may therefore
-be cancelled or repeated at any time.
+them by itself (`core/metadata/controller_decisions.py`), even after a change of controller. A call may
+therefore be cancelled or repeated at any time.
 
 Invariant: a broker that may lack committed messages becomes a leader only if the operator asks for an unclean
 election, or accepts the loss when removing a broker.
 
-Tests: tests/clustering/test_draining.py, tests/clustering/test_reassignment.py.
+Tests: tests/system/clustering/test_draining.py, tests/system/clustering/test_reassignment.py.
 """
 
 from __future__ import annotations
@@ -23,15 +23,14 @@ import trio
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.metadata.raft_node import NotLeadingError
 from liftbridge.broker.partitions.part import Partitions
-from liftbridge.metadata.balance import plan
-from liftbridge.metadata.broker_operations import Mark, MarkBroker
-from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.mirrors import refuse_mirror
-from liftbridge.metadata.model import Partition, PartitionKey, Stream
-from liftbridge.metadata.moves import Move, abandoned, check_not_balancing, placed_by_hand, resized
-from liftbridge.metadata.operations import AddPartitions
-from liftbridge.metadata.pausing import chosen_partitions
-from liftbridge.metadata.removal import (
+from liftbridge.core.metadata.balance import plan
+from liftbridge.core.metadata.broker_operations import Mark, MarkBroker
+from liftbridge.core.metadata.mirrors import refuse_mirror
+from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.moves import Move, abandoned, check_not_balancing, placed_by_hand, resized
+from liftbridge.core.metadata.operations import AddPartitions
+from liftbridge.core.metadata.pausing import chosen_partitions
+from liftbridge.core.metadata.removal import (
     SHRINKING_LEVEL,
     hindrance,
     lack_of_brokers,
@@ -39,7 +38,7 @@ from liftbridge.metadata.removal import (
     refusal,
     stranded,
 )
-from liftbridge.metadata.replica_operations import (
+from liftbridge.core.metadata.replica_operations import (
     Balance,
     ChangeLeaders,
     LeaderChange,
@@ -47,10 +46,11 @@ from liftbridge.metadata.replica_operations import (
     Reassignment,
     ReassignPartitions,
 )
-from liftbridge.metadata.replicas import Changed, Refusal
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import check_add_partitions
+from liftbridge.core.metadata.replicas import Changed, Refusal
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import check_add_partitions
 from liftbridge.proto.cluster_pb2 import ElectedLeader
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
 
 # How long a call waits for new leaders. This is shorter than the timeout of clients, and the change
 # continues.

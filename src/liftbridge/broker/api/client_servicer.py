@@ -6,7 +6,7 @@ the controller (metadata) and the subscriptions. A `MetadataError` becomes the s
 leader or a coordinator go through the forwarder (`broker/forwarding`). An RPC that is not overridden here is
 not supported, and the gRPC layer answers UNIMPLEMENTED.
 
-Tests: tests/server/test_server_streams.py, tests/conformance/test_statuses.py.
+Tests: tests/system/server/test_server_streams.py, tests/system/conformance/test_statuses.py.
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ from liftbridge.broker.partitions.subscriptions import (
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.features import replicates_paused
-from liftbridge.metadata.groups import check_ids
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import settings_of_request, subjects_of_request
-from liftbridge.metadata.validation import shown
-from liftbridge.proto import api_pb2
-from liftbridge.rpc import (
+from liftbridge.core.metadata.features import replicates_paused
+from liftbridge.core.metadata.groups import check_ids
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import settings_of_request, subjects_of_request
+from liftbridge.core.metadata.validation import shown
+from liftbridge.net.rpc import (
     Frames,
     Request,
     StatusCode,
     rpc_error,
 )
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # How long CreateStream waits for the leaders when the caller sets no deadline.
 LEADERS_SECONDS = 5.0

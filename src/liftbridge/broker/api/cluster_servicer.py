@@ -24,10 +24,10 @@ from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.quotas.part import Quotas
-from liftbridge.metadata.errors import invalid
-from liftbridge.metadata.moves import Move
+from liftbridge.core.metadata.moves import Move
+from liftbridge.net.rpc import Request
 from liftbridge.proto import cluster_grpc, cluster_pb2
-from liftbridge.rpc import Request
+from liftbridge.protocol.metadata_errors import invalid
 
 
 class ClusterServicer(cluster_grpc.ClusterServicer):

@@ -20,14 +20,14 @@ from liftbridge.broker.api.server_health import MAX_LISTED, SILENT, ServerHealth
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partition_health import metadata_problem
-from liftbridge.metadata.brokers import Broker, BrokerState
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
-from liftbridge.metadata.model import Partition, Stream
-from liftbridge.metadata.partition_problems import PartitionProblem, with_problems
-from liftbridge.metadata.removal import hindrance
-from liftbridge.metadata.state import ClusterState
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
+from liftbridge.core.metadata.model import Partition, Stream
+from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
+from liftbridge.core.metadata.removal import hindrance
+from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # How long `Status` waits for current metadata.
 NEWEST_SECONDS = 1.0

@@ -9,7 +9,7 @@ Invariants:
 - A replica is reported as done only on its own word.
 - A repeated request erases nothing more.
 
-Tests: tests/server/test_server_erasures.py, tests/clustering/test_erasures.py.
+Tests: tests/system/server/test_server_erasures.py, tests/system/clustering/test_erasures.py.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
+from liftbridge.core.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
+from liftbridge.core.metadata.features import check_level
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.pausing import named_partition
+from liftbridge.core.metadata.stream_operations import EraseMessages
+from liftbridge.core.metadata.validation import check_purge_stream
 from liftbridge.log import CorruptBatchError, Log, LogError
-from liftbridge.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import check_level
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
-from liftbridge.metadata.pausing import named_partition
-from liftbridge.metadata.stream_operations import EraseMessages
-from liftbridge.metadata.validation import check_purge_stream
+from liftbridge.net.rpc import CallContext
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.rpc import CallContext
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 PLAN_ERASURE = "streams.plan_erasure"
 ERASURE_STATE = "streams.erasure_state"

@@ -8,7 +8,7 @@ Invariants:
 - The answer has only what a replica has said. One that is slow, gone or too old is reported as unknown.
 - The answer has no key, value or header, and nothing of a message that was erased or purged.
 
-Tests: tests/server/test_server_explain.py, tests/clustering/test_explain.py.
+Tests: tests/system/server/test_server_explain.py, tests/system/clustering/test_explain.py.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
-from liftbridge.grpc_messages import PREFIX_SIZE
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.pausing import named_partition
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.log.layout import FormatError, parse_batch_header
-from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
-from liftbridge.metadata.pausing import named_partition
-from liftbridge.metadata.words import ADDED_HEADERS
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
-from liftbridge.quantities import INT64_MAX
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.util.quantities import INT64_MAX
+from liftbridge.util.words import ADDED_HEADERS
 
 EXPLAIN = "replicas.explain"
 

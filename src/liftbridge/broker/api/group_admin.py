@@ -5,7 +5,7 @@ cursors (`internal_streams/cursor_listing.py`). The leaders of the streams know 
 
 A reset or a deletion is refused while the group has members. They would store their own positions over it.
 
-Tests: tests/server/test_server_group_admin.py, tests/clustering/test_group_admin.py.
+Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from liftbridge.broker.internal_streams.cursor_listing import CursorListing, Par
 from liftbridge.broker.internal_streams.cursors import NONE_SET, Cursors
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.groups import Group, check_ids
-from liftbridge.metadata.pausing import chosen_partitions
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
-from liftbridge.metadata.words import FROM_OLDEST, GROUP_CURSORS
+from liftbridge.core.metadata.groups import Group, check_ids
+from liftbridge.core.metadata.pausing import chosen_partitions
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
 
 
 class GroupAdmin:

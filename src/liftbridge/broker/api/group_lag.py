@@ -11,7 +11,7 @@ uses are paused, and this task must not resume them each time. While a partition
 its positions do not change, and the last ones are used again. Only after a start or a change of the leader,
 there are none.
 
-Tests: tests/server/test_server_group_admin.py.
+Tests: tests/system/server/test_server_group_admin.py.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from liftbridge.broker.api.partition_offsets import PartitionOffsets
 from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
 from liftbridge.broker.internal_streams.cursors import partition_of_cursor
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.model import Partition
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import CURSORS_STREAM
-from liftbridge.metadata.words import FROM_OLDEST, GROUP_CURSORS
+from liftbridge.core.metadata.model import Partition
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
 
 REFRESH_SECONDS = 10.0
 

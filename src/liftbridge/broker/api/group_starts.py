@@ -16,7 +16,7 @@ Invariants:
   stored last. So after an interruption, partitions without a position are not taken for added ones.
 - Only the coordinator of a group stores its starts, for one request at a time.
 
-Tests: tests/server/test_server_group_starts.py, tests/clustering/test_group_starts.py.
+Tests: tests/system/server/test_server_group_starts.py, tests/system/clustering/test_group_starts.py.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from liftbridge.broker.internal_streams.cursor_listing import CursorListing, Par
 from liftbridge.broker.internal_streams.cursors import Cursors
 from liftbridge.broker.internal_streams.missing_cursors import MissingCursors
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.groups import Group
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.operations import Operation
-from liftbridge.metadata.state import ClusterState, Outcome
-from liftbridge.metadata.words import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
+from liftbridge.core.metadata.groups import Group
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.operations import Operation
+from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
-from liftbridge.rpc import RpcFailedError
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.words import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 
 _OLDEST = api_pb2.GroupStart(position=api_pb2.EARLIEST)
 

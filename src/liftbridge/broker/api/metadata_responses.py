@@ -11,8 +11,6 @@ the number of clients.
 Invariants:
 - A response reflects everything that happened before its request.
 - The encoded form of a stream is deleted with the stream.
-
-Tests: tests/broker/api/test_metadata_responses.py, tests/broker/api/test_external_addresses.py.
 """
 
 from __future__ import annotations
@@ -28,13 +26,13 @@ from liftbridge.broker.connections.own_addresses import Address, OwnAddresses
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.grpc_messages import PREFIX_SIZE, message_prefix
-from liftbridge.metadata.features import NUMBERS_LEVEL
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.state import ClusterState
+from liftbridge.core.metadata.features import NUMBERS_LEVEL
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.net.rpc import Frames
 from liftbridge.proto import api_pb2
-from liftbridge.rpc import Frames
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
 # How many partitions are checked before other tasks run. This takes about a millisecond if few have changed.
 PARTITIONS_PER_SLICE = 512

@@ -4,7 +4,7 @@ An entry only refers to what its call has anyway. Names and figures are worked o
 
 Invariant: an entry exists exactly as long as its call delivers messages.
 
-Tests: tests/server/test_server_readers.py.
+Tests: tests/system/server/test_server_readers.py.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from liftbridge.broker.authz.authorizer import Authorizer, identity_of
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.subscriptions import Range
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.operation_format import decode_message
+from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.net.rpc import CallContext
 from liftbridge.proto import api_pb2, cluster_pb2
-from liftbridge.rpc import CallContext
 
 SUBSCRIPTIONS = "subscriptions.list"
 # The maximum number of subscriptions in the answer of one server.

@@ -4,7 +4,7 @@ Other servers can ask before this one takes part in the cluster. Clients and ope
 partitions and has the cursors (`start`). An orderly stop begins here: others take over the partitions, and
 the open calls end.
 
-Tests: tests/server/test_server_lifecycle.py, tests/server/test_every_rpc.py.
+Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_every_rpc.py.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, b
 from liftbridge.broker.queues.queues import Queues
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.replication.part import Replication
-from liftbridge.exposition import Families
-from liftbridge.nats.connection import NatsPermissionError
-from liftbridge.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
+from liftbridge.net.nats.connection import NatsPermissionError
+from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
+from liftbridge.util.prometheus import Families
 
 # The time limits of a stop: for reporting the health status, and for open calls.
 TELL_HEALTH_SECONDS = 1.0

@@ -6,7 +6,7 @@ begin in front of the position and have gaps, or whose messages expire.
 
 Servers of earlier versions cannot count. Then the lag is the number of offsets.
 
-Tests: tests/server/test_server_group_admin.py, tests/clustering/test_group_admin.py.
+Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError, PauseManager
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.validation import shown
 from liftbridge.log import Log, LogError
 from liftbridge.log.counting import count_messages
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
-from liftbridge.metadata.validation import shown
 from liftbridge.proto import cluster_pb2, internal_pb2
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 FIND_TIME = "partitions.find-time"
 COUNT = "partitions.count"

@@ -1,12 +1,12 @@
 """The RPCs of `proto.API` that publish: `Publish`, `PublishAsync` and `PublishToSubject`.
 
-All of them give their requests to the publish pipeline (native/wire_publish.pxi), which checks, sends and
+All of them give their requests to the publish pipeline (native/wire/publish.pxi), which checks, sends and
 answers them. This normally happens while the socket is read, and wakes no task. If a request has to wait, the
 pipeline stops before it, and the task of the call waits here and then offers it again.
 
 Invariant: the task of a call and the reader of its socket never publish at the same time.
 
-Tests: tests/server/test_server_publish.py, tests/conformance/test_statuses.py.
+Tests: tests/system/server/test_server_publish.py, tests/system/conformance/test_statuses.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from liftbridge._wire import MAX_ANSWERS, MAX_OUTSTANDING, CollectingSink, Obstacle, PublishCall
 from liftbridge.broker.api.ack_inboxes import AckInboxes
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
@@ -31,13 +30,11 @@ from liftbridge.broker.partitions.publisher import ACKS_LOST, ACKS_TOO_LATE, Sig
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.quotas.publishing import PacedCall
-from liftbridge.grpc_messages import PREFIX_SIZE, message_frame
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.mirrors import refuse_mirror
-from liftbridge.metadata.validation import belongs_to_servers, check_publish_subject, shown
-from liftbridge.nats.connection import NatsPermissionError
-from liftbridge.proto import api_grpc, api_pb2
-from liftbridge.rpc import (
+from liftbridge.core.metadata.mirrors import refuse_mirror
+from liftbridge.core.metadata.validation import belongs_to_servers, check_publish_subject, shown
+from liftbridge.native._wire import MAX_ANSWERS, MAX_OUTSTANDING, CollectingSink, Obstacle, PublishCall
+from liftbridge.net.nats.connection import NatsPermissionError
+from liftbridge.net.rpc import (
     CallContext,
     Frames,
     InlineCall,
@@ -48,6 +45,9 @@ from liftbridge.rpc import (
     raw_requests,
     rpc_error,
 )
+from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # How long PublishAsync waits for acks while too many are outstanding, and after the last message of the
 # client.

@@ -2,7 +2,7 @@
 
 The requests of a `Work` call are handled in the turn that has read them, while the task of the call sleeps.
 
-Tests: tests/server/test_server_queues.py.
+Tests: tests/system/server/test_server_queues.py.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from liftbridge.broker.queues.calls import Sender
 from liftbridge.broker.queues.queues import Queues
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.quotas.part import Quotas
-from liftbridge.grpc_messages import PREFIX, PREFIX_SIZE
-from liftbridge.metadata.validation import shown
+from liftbridge.core.metadata.validation import shown
+from liftbridge.net.rpc import Frames, Request, RpcFailedError, StatusCode, raw_requests, rpc_error
 from liftbridge.proto import queue_grpc
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.rpc import Frames, Request, RpcFailedError, StatusCode, raw_requests, rpc_error
+from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 MAX_GROUP_BYTES = 255
 MAX_WORKER_BYTES = 128

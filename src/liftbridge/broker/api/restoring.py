@@ -20,7 +20,7 @@ Invariants:
 - A stream that got a message before it was read-only is deleted, and created again.
 - Only a stream whose restore was begun with an id is ever replaced.
 
-Tests: tests/clustering/test_restoring.py.
+Tests: tests/system/clustering/test_restoring.py.
 """
 
 from __future__ import annotations
@@ -32,16 +32,6 @@ from collections.abc import Iterable
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.backup.description import (
-    carried_settings,
-    definition_of,
-    describe,
-    moved_subject,
-    subjects_of,
-    with_settings,
-)
-from liftbridge.backup.kinds import KINDS, StateStores
-from liftbridge.backup.state import import_state, read_page
 from liftbridge.broker.api.partition_offsets import Describe
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
@@ -54,22 +44,32 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.partitions.subscriptions import led_elsewhere
 from liftbridge.broker.parts import Parts
-from liftbridge.log import LogError
-from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.features import FOLLOWING_LEVEL
-from liftbridge.metadata.mirrors import refuse_mirror
-from liftbridge.metadata.model import (
+from liftbridge.broker.stream_state.description import (
+    carried_settings,
+    definition_of,
+    describe,
+    moved_subject,
+    subjects_of,
+    with_settings,
+)
+from liftbridge.broker.stream_state.kinds import KINDS, StateStores
+from liftbridge.broker.stream_state.state import import_state, read_page
+from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.mirrors import refuse_mirror
+from liftbridge.core.metadata.model import (
     Stream,
     is_unfinished,
     settings_of_request,
     subjects_of_request,
 )
-from liftbridge.metadata.operations import SetStreamReadonly
-from liftbridge.metadata.pausing import no_such_partition
-from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.core.metadata.operations import SetStreamReadonly
+from liftbridge.core.metadata.pausing import no_such_partition
+from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
+from liftbridge.log import LogError
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # How long the creation of a stream waits for the leaders.
 LEADERS_SECONDS = 10.0

@@ -29,7 +29,7 @@ from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.operation_format import decode_message
+from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.proto import cluster_pb2
 
 HEALTH = "server.health"

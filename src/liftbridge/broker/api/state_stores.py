@@ -1,31 +1,31 @@
 """Gives `liftbridge.backup` access to the places where this cluster keeps the state of streams.
 
-Tests: tests/cli/test_cli_backup_state.py, tests/server/test_server_mirror_state.py.
+Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from liftbridge.backup.kinds import UnreadableStateError
 from liftbridge.broker.api.erasing import Erasing
 from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing
 from liftbridge.broker.internal_streams.cursors import Cursors
 from liftbridge.broker.internal_streams.missing_cursors import MissingCursors
 from liftbridge.broker.queues.store import QueueStore
-from liftbridge.metadata.features import QUEUES_LEVEL
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.broker.stream_state.kinds import UnreadableStateError
+from liftbridge.core.metadata.features import QUEUES_LEVEL
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2, queue_state_pb2
-from liftbridge.rpc import RpcFailedError
 
 # Shorter than the timeout of a client's call, so that the client learns the reason.
 LIST_TIMEOUT = 4.0
 
 
 class ClusterStores:
-    """The `StateStores` of `backup/kinds.py`."""
+    """The `StateStores` of `broker/stream_state/kinds.py`."""
 
     def __init__(
         self,

@@ -8,7 +8,7 @@ Invariants:
 - A purge removes only messages that were committed when it was asked for.
 - Either all partitions of a request are purged or none.
 
-Tests: tests/server/test_server_stream_changes.py.
+Tests: tests/system/server/test_server_stream_changes.py.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from liftbridge.broker.partitions.partition import State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.queues.dead_letters import extend_retention
+from liftbridge.core.metadata.model import Stream, StreamSettings
+from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.pausing import chosen_partitions
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.stream_changes import edited
+from liftbridge.core.metadata.stream_operations import EditStream, Purge, PurgeStream
+from liftbridge.core.metadata.validation import check_edit_stream, check_more_subjects, check_purge_stream
 from liftbridge.log import LogClosedError, LogError
-from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.model import Stream, StreamSettings
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
-from liftbridge.metadata.pausing import chosen_partitions
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.stream_changes import edited
-from liftbridge.metadata.stream_operations import EditStream, Purge, PurgeStream
-from liftbridge.metadata.validation import check_edit_stream, check_more_subjects, check_purge_stream
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.quantities import INT64_MAX
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.util.quantities import INT64_MAX
 
 PLAN_PURGE = "streams.plan_purge"
 # How long a call waits for the leaders of the partitions.

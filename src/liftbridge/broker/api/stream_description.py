@@ -1,6 +1,6 @@
 """Describes what a partition has stored, for `DescribeStreams`.
 
-Tests: tests/server/test_server_stream_changes.py.
+Tests: tests/system/server/test_server_stream_changes.py.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ replica of the stream may have subscriptions. They are asked at the same time, a
 Invariant: whatever could not be found out has a reason in `incomplete`. A server that is slow, gone or too
 old never fails the call.
 
-Tests: tests/server/test_server_readers.py, tests/clustering/test_readers.py.
+Tests: tests/system/server/test_server_readers.py, tests/system/clustering/test_readers.py.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from liftbridge.broker.internal_streams.cursors import NONE_SET
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.pausing import chosen_partitions
-from liftbridge.metadata.validation import CURSORS_STREAM
-from liftbridge.metadata.words import BEGUN_CURSORS, GROUP_CURSORS
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.pausing import chosen_partitions
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.rpc import RpcFailedError
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.words import BEGUN_CURSORS, GROUP_CURSORS
 
 # The maximum number of positions in an answer: so many of groups, and so many of other cursors.
 MAX_POSITIONS = 20_000

@@ -1,8 +1,6 @@
 """Converts the settings of a stream between the metadata and the service for operators.
 
 The service has the names of `create_stream` in the Python client. Times are milliseconds in both.
-
-Tests: tests/broker/api/test_stream_settings.py.
 """
 
 from __future__ import annotations
@@ -11,9 +9,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from liftbridge.broker.config.partition_settings import PartitionSettings, in_effect
-from liftbridge.metadata.model import Stream, StreamSettings
+from liftbridge.core.metadata.model import Stream, StreamSettings
 from liftbridge.proto import cluster_pb2
-from liftbridge.stream_settings import FIELDS, SETTINGS
+from liftbridge.protocol.stream_settings import FIELDS, SETTINGS
 
 
 def settings_in_effect(stream: Stream, settings: PartitionSettings) -> cluster_pb2.StreamSettings:

@@ -4,7 +4,7 @@ server.
 `rpcs` has the RPCs with their actions and resources. `files` reads the model and the policy, `matcher`
 compiles the expression of the model, and `policy` decides. `token_clients` identifies clients without
 certificates. `authorizer` checks each call before its handler runs, and `audit` logs the decisions. `access`
-starts them. docs/security.md explains why the files are not evaluated by Casbin itself.
+starts them. docs/operations/security.md explains why the files are not evaluated by Casbin itself.
 """
 
 from liftbridge.broker.authz.audit import Audit

@@ -6,7 +6,7 @@ replaced completely or not at all. If a file is missing, incomplete, expired or 
 old part stays in force, and the log names the file. Only a certificate that has expired itself is replaced by
 an expired one.
 
-Tests: tests/server/test_server_tls.py, tests/server/test_server_authz.py.
+Tests: tests/system/server/test_server_tls.py, tests/system/server/test_server_authz.py.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.authz import Audit, Authorizer, AuthzFileError, TokenClients
+from liftbridge.broker.authz.token_file import TokenFileError
 from liftbridge.broker.config import Config, ConfigError
 from liftbridge.broker.config.certificates import Certificates
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
 from liftbridge.broker.parts import Part, ServerProblem
-from liftbridge.exposition import Families
-from liftbridge.file_watch import FileWatch
-from liftbridge.tokens import TokenFileError
+from liftbridge.util.file_watch import FileWatch
+from liftbridge.util.prometheus import Families
 
 MAX_NOTICES = 20
 

@@ -8,7 +8,7 @@ client and in total. The others are counted, and a summary by client follows at 
 Example: `denied: client 'joe', action Publish, resource 'orders', peer ipv4:10.0.0.1:51234`. Values that a
 client has chosen are quoted and shortened.
 
-Tests: tests/broker/authz/test_authz_rpcs.py, tests/server/test_server_authz.py.
+Tests: tests/broker/authz/test_authz_rpcs.py, tests/system/server/test_server_authz.py.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.metadata.validation import shown
+from liftbridge.core.metadata.validation import shown
 
 logger = logging.getLogger("liftbridge.audit")
 

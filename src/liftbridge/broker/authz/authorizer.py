@@ -16,7 +16,7 @@ Invariants:
 - Nobody may publish to the streams and subjects that the servers use among themselves, whatever the policy
   says.
 
-Tests: tests/broker/authz/test_authz_rpcs.py, tests/server/test_server_authz.py.
+Tests: tests/broker/authz/test_authz_rpcs.py, tests/system/server/test_server_authz.py.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ from liftbridge.broker.authz.rpcs import (
     Check,
 )
 from liftbridge.broker.authz.token_clients import WRONG, TokenClients
-from liftbridge.credentials import HEADER
-from liftbridge.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
-from liftbridge.rpc import CallContext, RpcFailedError, Status, StatusCode, Undecided, rpc_error
-from liftbridge.tokens import NEVER, TokenFileError
+from liftbridge.broker.authz.token_file import NEVER, TokenFileError
+from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
+from liftbridge.net.rpc import CallContext, RpcFailedError, Status, StatusCode, Undecided, rpc_error
+from liftbridge.protocol.credentials import HEADER
 
 logger = logging.getLogger("liftbridge.authz")
 
@@ -116,7 +116,7 @@ class Authorizer:
         if not self._subjects_checked:
             logger.warning(
                 "the policy %s has no rule with the action %s, so clients that may create a stream can "
-                "record and read every NATS subject: add such rules (docs/security.md)",
+                "record and read every NATS subject: add such rules (docs/operations/security.md)",
                 self._files[1],
                 RECORD_SUBJECT,
             )

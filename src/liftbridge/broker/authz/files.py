@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from liftbridge.limited_files import read_limited
-from liftbridge.user_text import TextError, decode, unwrapped
+from liftbridge.util.limited_files import read_limited
+from liftbridge.util.user_text import TextError, decode, unwrapped
 
 MAX_FILE_BYTES = 16 << 20
 _SECTIONS = {

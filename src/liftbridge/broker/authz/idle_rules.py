@@ -4,8 +4,6 @@ Such a line is a mistake, and the most dangerous one is a rule that should deny 
 the model decides: a line is idle if the expression is false for all requests that clients can make.
 
 Invariant: a line that applies to some request is never reported.
-
-Tests: tests/broker/authz/test_authz_idle_rules.py.
 """
 
 from __future__ import annotations
@@ -18,8 +16,8 @@ from liftbridge.broker.authz.files import Effect, Model, Rules
 from liftbridge.broker.authz.matcher import Matcher
 from liftbridge.broker.authz.partial import ANYTHING, Unknown
 from liftbridge.broker.authz.rpcs import ACTIONS, PUBLISH_TO_SUBJECT, RECORD_SUBJECT, RPCS, Check
-from liftbridge.metadata.validation import is_stream_name
-from liftbridge.user_text import has_unseen
+from liftbridge.core.metadata.validation import is_stream_name
+from liftbridge.util.user_text import has_unseen
 
 _SOMETHING = Unknown(bool)
 _STREAM = Unknown(is_stream_name)

@@ -5,8 +5,6 @@ whoever the client is. A value that is not known is `Unknown`, or `Possible` if 
 result of an expression is True, False, or `Unknown` if it depends on such values.
 
 Invariant: an expression that is true for some request is never False here.
-
-Tests: tests/broker/authz/test_authz_idle_rules.py.
 """
 
 from __future__ import annotations

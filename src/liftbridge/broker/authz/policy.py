@@ -8,8 +8,6 @@ Invariants:
 - A decision never fails, because all parts of the files are checked when they are read.
 - The cost of a request is bounded. Rules are found by their literal fields, names that are longer than any
   resource match nothing, and the cache of decisions has a maximum size.
-
-Tests: tests/broker/authz/test_authz_files.py.
 """
 
 from __future__ import annotations

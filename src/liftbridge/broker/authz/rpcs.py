@@ -1,15 +1,13 @@
 """All RPCs for clients and operators: one entry for each, with the rights that a call needs.
 
 The handler is the method of the same name in `broker/api/client_servicer.py` or `cluster_servicer.py`. Tests
-compare the table with the `.proto` files, the Python client and docs/security.md. CONTRIBUTING.md has the
-steps to add an RPC.
+compare the table with the `.proto` files, the Python client and docs/operations/security.md. CONTRIBUTING.md
+has the steps to add an RPC.
 
 The actions have the names of the original server, so its policies mean the same here. The RPCs for operators
 exist only here: their actions have the names of the methods, and the resource is `*`, or the stream that is
 edited or purged. A method without an entry is denied to everybody while authorization is on, so a forgotten
 one is safe.
-
-Tests: tests/broker/authz/test_authz_rpcs.py.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
-from liftbridge.metadata.validation import MAX_SUBJECTS
+from liftbridge.core.metadata.validation import MAX_SUBJECTS
 
 API = "/proto.API/"
 CLUSTER = "/liftbridge.cluster.Cluster/"

@@ -12,7 +12,7 @@ Invariants:
 - A token that expires, or that a new file does not have, identifies nobody from then on.
 - Secrets are in no log line and no error.
 
-Tests: tests/broker/authz/test_authz_token_clients.py, tests/server/test_server_tokens.py.
+Tests: tests/broker/authz/test_authz_token_clients.py, tests/system/server/test_server_tokens.py.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.credentials import HEADER, MAX_CHARACTERS
-from liftbridge.rpc import CallContext, StatusCode, Undecided, rpc_error
-from liftbridge.tokens import NEVER, Entry, digest_of, read
+from liftbridge.broker.authz.token_file import NEVER, Entry, digest_of, read
+from liftbridge.net.rpc import CallContext, StatusCode, Undecided, rpc_error
+from liftbridge.protocol.credentials import HEADER, MAX_CHARACTERS
 
 _SCHEME = "Bearer "
 # The most wrong tokens that are remembered.

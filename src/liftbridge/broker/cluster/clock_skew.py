@@ -8,8 +8,6 @@ answered, so with three or more servers only the odd one reports, and with two b
 
 Invariant: a slow response cannot cause a report. Only the part of a difference that the round trip does not
 explain counts.
-
-Tests: tests/broker/cluster/test_clock_skew.py.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ import trio
 
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.parts import ServerProblem
-from liftbridge.quantities import SECOND
+from liftbridge.util.quantities import SECOND
 
 CLOCK = "server.clock"
 CHECK_INTERVAL = 5.0

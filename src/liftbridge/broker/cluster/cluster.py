@@ -6,7 +6,7 @@ their handlers.
 
 A server that is its own cluster runs the same code without peers.
 
-Tests: tests/clustering/test_cluster.py.
+Tests: tests/system/clustering/test_cluster.py.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ from liftbridge.broker.metadata.raft_node import TICK_SECONDS
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.peers import Peers, ServerIdentity, UnansweredError
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.metadata.broker_operations import Ended, RegisterBroker
-from liftbridge.metadata.brokers import BrokerState
-from liftbridge.metadata.features import FEATURE_LEVEL
-from liftbridge.metadata.model import Guarantees, PartitionKey, Stream, StreamSettings
-from liftbridge.nats.connection import NatsPermissionError
-from liftbridge.nats.presence import Presence
-from liftbridge.quantities import MILLISECOND, SECOND
-from liftbridge.raft import Message, Options
-from liftbridge.replication.lease import Lease
+from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.core.metadata.model import Guarantees, PartitionKey, Stream, StreamSettings
+from liftbridge.core.raft import Message, Options
+from liftbridge.core.replication.lease import Lease
+from liftbridge.net.nats.connection import NatsPermissionError
+from liftbridge.net.nats.presence import Presence
+from liftbridge.util.quantities import MILLISECOND, SECOND
 
 Answer = Callable[[bytes], Awaitable[bytes]]
 

@@ -26,10 +26,10 @@ from types import MappingProxyType
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge._wire import CollectingSink
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
-from liftbridge.nats.connection import NatsConnection, NatsUnavailableError
-from liftbridge.nats.presence import Presence
+from liftbridge.native._wire import CollectingSink
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.net.nats.presence import Presence
 from liftbridge.proto import internal_pb2
 
 logger = logging.getLogger("liftbridge.discovery")

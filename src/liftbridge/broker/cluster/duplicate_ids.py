@@ -33,11 +33,11 @@ from datetime import datetime, timezone
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge._wire import CollectingSink
 from liftbridge.broker.metadata.initial_journal import BootstrapError
-from liftbridge.nats.connection import NatsConnection, NatsPermissionError, NatsUnavailableError
-from liftbridge.printable import printable
+from liftbridge.native._wire import CollectingSink
+from liftbridge.net.nats.connection import NatsConnection, NatsPermissionError, NatsUnavailableError
 from liftbridge.proto import internal_pb2
+from liftbridge.util.printable import printable
 
 logger = logging.getLogger("liftbridge.cluster")
 

@@ -7,7 +7,7 @@ depend on a controller. Each problem is logged once when it begins and once when
 Delays are counted in polls and not in seconds, so that a process that was suspended does not blame the others
 when it resumes.
 
-Tests: tests/clustering/test_cluster_health.py.
+Tests: tests/system/clustering/test_cluster_health.py.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import trio
 from liftbridge.broker.cluster.clock_skew import CLOCK, ClockSkew
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.parts import Part, Parts, ServerProblem
-from liftbridge.metadata.brokers import BrokerState
+from liftbridge.core.metadata.brokers import BrokerState
 
 POLL_INTERVAL = 1.0
 # Polls in a row without a lease until the controller counts as lost. An election takes about one second.

@@ -4,7 +4,7 @@ An address has two sources: the latest announcement of a server through NATS, wh
 record in the metadata. Each server proves its identity when a connection opens, so a wrong address only costs
 time.
 
-Tests: tests/clustering/test_cluster.py.
+Tests: tests/system/clustering/test_cluster.py.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from liftbridge.broker.cluster.discovery import Discovery
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.metadata.brokers import Broker, BrokerState
-from liftbridge.metadata.state import ClusterState
-from liftbridge.raft import NodeId
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.raft import NodeId
 
 
 class KnownServers:

@@ -29,9 +29,9 @@ import trio
 
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.raft_node import MembersError, NotLeadingError, RaftNode
-from liftbridge.metadata.brokers import Broker, BrokerState
-from liftbridge.metadata.state import ClusterState
-from liftbridge.raft import Members, NodeId, Raft, Refusal
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.raft import Members, NodeId, Raft, Refusal
 
 logger = logging.getLogger("liftbridge.cluster")
 

@@ -8,7 +8,7 @@ partitions have compared them.
 Invariant: the metadata is put aside only if two other servers of the cluster answer. With fewer, this one may
 be needed for a majority, and its metadata may be the last copy. Then the start fails and names the damage.
 
-Tests: tests/clustering/test_damaged_metadata.py.
+Tests: tests/system/clustering/test_damaged_metadata.py.
 """
 
 from __future__ import annotations

@@ -3,14 +3,13 @@
 The servers may use different NATS servers. If these lose each other, messages that are published at one do
 not reach the partitions whose leader uses the other. NATS tells nobody. So each server asks the others, over
 the connections between servers, to publish a message for it on NATS. If this does not arrive twice in a row,
-the path is reported as a problem. When messages arrive again, the time in between is a gap (`nats/gaps.py`).
+the path is reported as a problem. When messages arrive again, the time in between is a gap
+(`net/nats/gaps.py`).
 
 Invariants:
 * A path is judged only while both servers are connected to NATS, and NATS answers: other problems have
   reports of their own.
 * Servers that do not know the request are not judged.
-
-Tests: tests/broker/cluster/test_nats_paths.py.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ from dataclasses import dataclass
 
 import trio
 
-from liftbridge._wire import CollectingSink
 from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.nats.connection import NatsConnection
-from liftbridge.nats.gaps import Gap, Gaps
+from liftbridge.native._wire import CollectingSink
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.gaps import Gap, Gaps
 
 NATS_PATH = "nats.path"
 CHECK_SECONDS = 5.0

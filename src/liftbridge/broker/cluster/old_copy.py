@@ -6,7 +6,7 @@ replicas are filled.
 Invariant: metadata is replaced only while the other servers have a controller. This server gives up its old
 Raft node, so they need a majority without it.
 
-Tests: tests/broker/cluster/test_replacement.py, tests/clustering/test_lost_data.py.
+Tests: tests/broker/cluster/test_replacement.py, tests/system/clustering/test_lost_data.py.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 It opens the metadata first, and the partitions open from that. The server takes part in the cluster from
 `join` on, when it can answer the other servers.
 
-Tests: tests/clustering/test_cluster.py, tests/clustering/test_stop_wait.py.
+Tests: tests/system/clustering/test_cluster.py, tests/system/clustering/test_stop_wait.py.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.part import Storage
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.parts import Part, Parts, ServerProblem
-from liftbridge.exposition import Families
-from liftbridge.metadata.features import replicates_paused
-from liftbridge.metadata.partition_problems import PartitionProblem, count_problems
+from liftbridge.core.metadata.features import replicates_paused
+from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
+from liftbridge.util.prometheus import Families
 
 
 class Metadata(Part):

@@ -1,8 +1,8 @@
 """Moves replicas between brokers: away from brokers that are being removed, towards an even distribution, and
 to the configured replication factor of the internal streams.
 
-Only a few replicas move at a time. The metadata alone determines the next moves (`metadata/moves.py`), so a
-new controller continues where the last one stopped. The controller computes them in a thread after each
+Only a few replicas move at a time. The metadata alone determines the next moves (`core/metadata/moves.py`),
+so a new controller continues where the last one stopped. The controller computes them in a thread after each
 change, because that involves all partitions.
 
 Invariants:
@@ -11,7 +11,7 @@ Invariants:
 - A voter is unregistered only if the other running voters are a majority. An operator may stop it at once,
   and they could otherwise not even remove its vote.
 
-Tests: tests/clustering/test_reassignment.py, tests/clustering/test_broker_removal.py.
+Tests: tests/system/clustering/test_reassignment.py, tests/system/clustering/test_broker_removal.py.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ import trio
 from liftbridge.broker.config import Config
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.raft_node import NotLeadingError
-from liftbridge.metadata.broker_operations import UnregisterBroker
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.moves import is_anything_wanted, next_moves
-from liftbridge.metadata.operations import Operation
-from liftbridge.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
+from liftbridge.core.metadata.broker_operations import UnregisterBroker
+from liftbridge.core.metadata.moves import is_anything_wanted, next_moves
+from liftbridge.core.metadata.operations import Operation
+from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # The shortest pause between two checks. Moving a replica takes longer.
 LOOK_SECONDS = 0.2

@@ -11,8 +11,6 @@ nor follows partitions.
 Some brokers can never register: those with a version that the cluster no longer supports, and those that were
 removed. `refusal` has the reason, and they should stop. A removed broker that begins anew, with an empty data
 directory or new metadata, may return.
-
-Tests: tests/broker/metadata/test_forwarding.py.
 """
 
 from __future__ import annotations
@@ -23,8 +21,8 @@ from dataclasses import replace
 import trio
 
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.metadata.broker_operations import Ended, RegisterBroker
-from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 logger = logging.getLogger("liftbridge.cluster")
 

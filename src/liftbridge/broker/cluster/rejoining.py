@@ -14,7 +14,7 @@ partition back before that is compared with the log of the leader.
 
 All calls block. Use them in worker threads.
 
-Tests: tests/clustering/test_rejoining.py.
+Tests: tests/system/clustering/test_rejoining.py.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 `datadir/revision.py` says what revisions are for. Servers also name them in each handshake, so a lost message
 costs nothing.
 
-Tests: tests/broker/datadir/test_revision.py, tests/clustering/test_lost_data.py.
+Tests: tests/broker/datadir/test_revision.py, tests/system/clustering/test_lost_data.py.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import trio
 
 from liftbridge.broker.datadir.revision import Revisions
 from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
-from liftbridge.metadata.operation_format import decode_message
+from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.proto import internal_pb2
 
 REVISION = "data.revision"

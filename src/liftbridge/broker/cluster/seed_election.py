@@ -2,8 +2,8 @@
 
 The seeds know neither each other nor their number, and NATS may still be connecting them. Two facts decide:
 
-- NATS tells a seed whether it is the only one that listens for requests to members (`nats/presence.py`). Of
-  the seeds on one NATS server, at most one is told so. A seed that is not the only one stops listening and
+- NATS tells a seed whether it is the only one that listens for requests to members (`net/nats/presence.py`).
+  Of the seeds on one NATS server, at most one is told so. A seed that is not the only one stops listening and
   tries again later, the one with the lowest id first.
 - A seed that is about to create a cluster announces the id of that cluster (`claim`), and the others wait. If
   two do so, the one with the lower server id goes on.

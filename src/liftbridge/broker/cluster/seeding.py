@@ -1,7 +1,4 @@
-"""Takes part in the election of the seed that creates the cluster (`seed_election.py`), through NATS.
-
-Tests: tests/broker/cluster/test_bootstrap.py.
-"""
+"""Takes part in the election of the seed that creates the cluster (`seed_election.py`), through NATS."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ import trio
 
 from liftbridge.broker.cluster.discovery import Discovery
 from liftbridge.broker.cluster.seed_election import GONE_SECONDS, SeedElection, Step
-from liftbridge.nats.presence import Presence
+from liftbridge.net.nats.presence import Presence
 
 
 class Seeding:

@@ -2,10 +2,10 @@
 heartbeats.
 
 Each broker sends a heartbeat to the controller twice a second, including the controller itself. A pure state
-machine (`metadata/controller_decisions.py`) decides what follows, such as fencing a silent broker. It is
+machine (`core/metadata/controller_decisions.py`) decides what follows, such as fencing a silent broker. It is
 created whenever this broker becomes the controller, and its operations are proposed here. The answer to a
 heartbeat also renews the broker's lease. Until the lease expires, the broker may lead partitions without
-asking (`replication/lease.py`).
+asking (`core/replication/lease.py`).
 
 An operator can force an election for partitions that no broker can lead without data loss. Any broker passes
 the request on to the controller (`force`). Every election that may have lost messages is counted and logged.
@@ -24,7 +24,7 @@ Invariants:
 - Only the controller proposes operations of the state machine. After a change of controller, they are
   computed again from the current metadata.
 
-Tests: tests/clustering/test_leases.py, tests/clustering/test_stalled_leaders.py.
+Tests: tests/system/clustering/test_leases.py, tests/system/clustering/test_stalled_leaders.py.
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import Links, NoAnswerError, answer, answer_not_controller
 from liftbridge.broker.metadata.raft_node import BusyError, NotLeadingError
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.metadata.broker_operations import RegisterBroker
-from liftbridge.metadata.comparison import Position
-from liftbridge.metadata.controller_decisions import FORCED, Control, HeartbeatResult
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.model import PartitionKey, Stream
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
-from liftbridge.metadata.operations import Operation, ResumeStream
-from liftbridge.metadata.replica_operations import ChangeLeaders, LeaderChange
-from liftbridge.metadata.replicas import Changed
-from liftbridge.metadata.stalled import StalledLeaders
-from liftbridge.metadata.state import Outcome
+from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.controller_decisions import FORCED, Control, HeartbeatResult
+from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.operations import Operation, ResumeStream
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
+from liftbridge.core.metadata.replicas import Changed
+from liftbridge.core.metadata.stalled import StalledLeaders
+from liftbridge.core.metadata.state import Outcome
+from liftbridge.core.replication.lease import Lease
 from liftbridge.proto import internal_pb2
-from liftbridge.replication.lease import Lease
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 HEARTBEAT = "session.heartbeat"
 FORCE = "leaders.force"

@@ -7,7 +7,7 @@ take part and all replicas are in sync.
 When all servers stop at once, nobody will catch up any more. So servers tell each other that they are to
 stop, and a server does not wait when it is connected to no other one that stays.
 
-Tests: tests/clustering/test_stop_wait.py.
+Tests: tests/system/clustering/test_stop_wait.py.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from liftbridge.broker.cluster.cluster import Cluster
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.brokers import BrokerState
-from liftbridge.metadata.features import replicates_paused
-from liftbridge.metadata.partition_problems import PartitionProblem, count_problems
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import replicates_paused
+from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
 
 STOPS = "server.stops"
 LOOK_SECONDS = 0.5

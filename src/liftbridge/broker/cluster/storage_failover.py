@@ -6,9 +6,9 @@ to replicas in sync whose servers report no such problem. If there are none, it 
 do not move in circles when all disks are full.
 
 Until its disk works again, the heartbeats of this server say that it wants no leaderships. The controller
-then gives it none. Afterwards it moves the preferred ones back (`metadata/controller_decisions.py`).
+then gives it none. Afterwards it moves the preferred ones back (`core/metadata/controller_decisions.py`).
 
-Tests: tests/clustering/test_storage_failover.py.
+Tests: tests/system/clustering/test_storage_failover.py.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from liftbridge.broker.cluster.sessions import Move, Sessions
 from liftbridge.broker.datadir.free_space import lack_of_room
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.handovers import successors
-from liftbridge.metadata.replica_operations import ChangeLeaders
+from liftbridge.core.metadata.handovers import successors
+from liftbridge.core.metadata.replica_operations import ChangeLeaders
+from liftbridge.protocol.metadata_errors import MetadataError
 
 STORAGE = "storage.problem"
 LOOK_SECONDS = 2.0

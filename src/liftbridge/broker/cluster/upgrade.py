@@ -13,7 +13,7 @@ Invariants:
 - Only an operator can finish an upgrade unless every server has answered that it has no hold.
 - Servers are sealed and held in the order of their ids, so the first one decides between concurrent requests.
 
-Tests: tests/cli/test_cli_upgrade.py, tests/clustering/test_rollback.py.
+Tests: tests/cli/test_cli_upgrade.py, tests/system/clustering/test_rollback.py.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from liftbridge.broker.datadir.format_version import store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.metadata.brokers import Broker, BrokerState
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import FEATURE_LEVEL, disabled_features, first_release_with
-from liftbridge.metadata.operation_format import decode_message
-from liftbridge.metadata.operations import FinishUpgrade
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.features import FEATURE_LEVEL, disabled_features, first_release_with
+from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.core.metadata.operations import FinishUpgrade
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 UPGRADE = "cluster.upgrade"
 UPGRADE_FILE = "upgrade"

@@ -3,7 +3,7 @@
 The files are read when the server reads them for TLS, at its start and at reloads. So the dates are those of
 the certificates in use, whatever is in the files meanwhile.
 
-Tests: tests/server/test_server_tls.py.
+Tests: tests/system/server/test_server_tls.py.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from cryptography import x509
 
 from liftbridge.broker.config.keys import ClusteringConfig, NatsConfig, TlsConfig
 from liftbridge.broker.config.values import ConfigError
-from liftbridge.pem_files import read_certificates
+from liftbridge.util.pem_files import read_certificates
 
 WARN_BEFORE = timedelta(days=30)
 LOOK_SECONDS = 3600.0

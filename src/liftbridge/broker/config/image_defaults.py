@@ -6,7 +6,7 @@ therefore uses variables of their own: `LIFTBRIDGE_DEFAULT_DATA_DIR` and `LIFTBR
 Invariant: data in the image's directory is never left behind without a warning. Images before 0.4.0 stored it
 there whatever the file said, so a server that would otherwise start empty continues to use it.
 
-Tests: tests/deploy/test_deploy_container.py.
+Tests: tests/system/deploy/test_deploy_container.py.
 """
 
 from __future__ import annotations

@@ -28,11 +28,11 @@ from liftbridge.broker.config.secret_files import with_secrets
 from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ConfigError, Kind, ListenAddress, Setting
 from liftbridge.broker.config.written_values import SECRETS, separate_ports
 from liftbridge.broker.timeouts import MAX_SESSION_SECONDS, MIN_SESSION_SECONDS
-from liftbridge.credentials import is_loopback
 from liftbridge.log.encryption_keys import OLD_KEYS_SETTING, VARIABLE, Keyring, MasterKeyError
 from liftbridge.log.options import MAX_SEGMENT_BYTES, MIN_COMPACT_MEMORY_BYTES
-from liftbridge.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
-from liftbridge.stream_settings import SETTINGS
+from liftbridge.protocol.credentials import is_loopback
+from liftbridge.protocol.stream_settings import SETTINGS
+from liftbridge.util.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
 
 DEFAULT_NAMESPACE = "liftbridge-default"
 DEFAULT_DATA_ROOT = Path("/tmp/liftbridge")  # noqa: S108  # the original's place; data.dir moves it

@@ -9,8 +9,6 @@ Only whoever operates a server writes this file. Clients choose among its entrie
 server open a file, connect to an address, or send a login to another cluster than its own.
 
 Invariant: the file names the files with secrets, and has none itself. So errors may quote it.
-
-Tests: tests/broker/config/test_mirror_sources.py.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from pathlib import Path
 
 from liftbridge.broker.config import sources, values
 from liftbridge.broker.config.values import ConfigError, Kind, Raw, Setting, shown
-from liftbridge.client.connection import split_address
+from liftbridge.client._connections.connection import split_address
 
 KEY = "mirrors.sources.file"
 

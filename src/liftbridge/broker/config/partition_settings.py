@@ -7,11 +7,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from liftbridge.broker.config.keys import Config, StreamsConfig
+from liftbridge.core.metadata.model import Guarantees, Stream, StreamSettings
+from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, records_requests
 from liftbridge.log import LogOptions
 from liftbridge.log.options import MAX_SEGMENT_BYTES
-from liftbridge.metadata.model import Guarantees, Stream, StreamSettings
-from liftbridge.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, records_requests
-from liftbridge.quantities import INT64_MAX, MILLISECOND, SECOND
+from liftbridge.util.quantities import INT64_MAX, MILLISECOND, SECOND
 
 
 @dataclass(frozen=True)

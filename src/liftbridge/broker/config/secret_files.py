@@ -5,8 +5,6 @@ its place, without the line break at its end.
 
 Invariant: a secret has one source. The same place (file, environment or command line) may not give both the
 secret and its file.
-
-Tests: tests/broker/config/test_config_sources.py.
 """
 
 from __future__ import annotations
@@ -14,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from liftbridge.broker.config.values import ConfigError, Setting, file_path
-from liftbridge.limited_files import read_limited
-from liftbridge.user_text import TextError, decode
+from liftbridge.util.limited_files import read_limited
+from liftbridge.util.user_text import TextError, decode
 
 MAX_BYTES = 4096
 

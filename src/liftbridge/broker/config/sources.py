@@ -21,8 +21,8 @@ import yaml
 
 from liftbridge.broker.config.values import ConfigError, Raw, Setting, shown
 from liftbridge.broker.config.written_values import prepared
-from liftbridge.limited_files import read_limited
-from liftbridge.user_text import TextError, decode
+from liftbridge.util.limited_files import read_limited
+from liftbridge.util.user_text import TextError, decode
 
 MAX_FILE_BYTES = 64 * 1024
 MAX_VALUES = 10_000
@@ -241,4 +241,4 @@ def _advice(key: str, keys: Collection[str]) -> str:
     if inside:
         return f": it is a section, which needs keys under it, such as {inside[0]}"
     near = difflib.get_close_matches(key, sorted(keys), n=1, cutoff=0.6)
-    return f"; did you mean {near[0]}?" if near else "; docs/configuration.md lists all keys"
+    return f"; did you mean {near[0]}?" if near else "; docs/reference/configuration.md lists all keys"

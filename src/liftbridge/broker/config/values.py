@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
-from liftbridge.quantities import (
+from liftbridge.protocol.stream_settings import Setting as StreamSetting
+from liftbridge.util.quantities import (
     INT64_MAX,
     NANOSECOND,
     SECOND,
@@ -26,8 +27,7 @@ from liftbridge.quantities import (
     parse_size,
     parse_whole,
 )
-from liftbridge.stream_settings import Setting as StreamSetting
-from liftbridge.urls import hide_users
+from liftbridge.util.urls import hide_users
 
 INT32_MAX = 2**31 - 1
 

@@ -5,8 +5,6 @@ Quotes and blanks around a value are removed, `~` becomes the home directory, an
 the same text already. `suspicions` warns where one of them looks wrong.
 
 Invariant: a data directory that a released version has created from the same text is found.
-
-Tests: tests/broker/config/test_config_written_values.py.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from pathlib import Path
 
 from liftbridge.broker.config.values import ConfigError, Raw, Setting
 from liftbridge.log.encryption_keys import OLD_KEYS_SETTING, VARIABLE
-from liftbridge.user_text import is_variable, path_in, suspicion, unwrapped
+from liftbridge.util.user_text import is_variable, path_in, suspicion, unwrapped
 
 SECRETS = frozenset({"clustering.secret", "nats.password", "nats.token"})
 EXACT = SECRETS | {"clustering.server.id", "clustering.namespace"}

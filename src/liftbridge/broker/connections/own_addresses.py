@@ -10,7 +10,7 @@ and `clustering.host` or `clustering.port` is set, the others are meant to use a
 
 A certificate decides the order: addresses that it covers come first, as the others fail TLS.
 
-Tests: tests/broker/connections/test_own_addresses.py, tests/clustering/test_default_addresses.py.
+Tests: tests/broker/connections/test_own_addresses.py, tests/system/clustering/test_default_addresses.py.
 """
 
 from __future__ import annotations

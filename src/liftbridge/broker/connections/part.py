@@ -6,7 +6,7 @@ partitions, `acks` sends acks, and `publishes` sends what clients publish by gRP
 The port is open before this server has a cluster, because the other servers have to reach it. Clients get a
 temporary error until the API part has added its services.
 
-Tests: tests/server/test_server_lifecycle.py, tests/server/test_server_exposed_nats.py.
+Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_server_exposed_nats.py.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from liftbridge.broker.config.tls import nats_ssl_context
 from liftbridge.broker.connections.own_addresses import OwnAddresses, find_own_addresses
 from liftbridge.broker.connections.port import limits_of, listen
 from liftbridge.broker.parts import Part, Parts, ServerProblem
-from liftbridge.exposition import Families
-from liftbridge.nats.connection import NatsConnection
 from liftbridge.nats.embedded import EmbeddedNats
-from liftbridge.nats.gaps import Gaps
-from liftbridge.nats.transport import NatsCredentials, without_secrets
-from liftbridge.poller import allow_spinning
-from liftbridge.rpc import HealthServicer, RpcServer
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.gaps import Gaps
+from liftbridge.net.nats.transport import NatsCredentials, without_secrets
+from liftbridge.net.poller import allow_spinning
+from liftbridge.net.rpc import HealthServicer, RpcServer
+from liftbridge.util.prometheus import Families
 
 logger = logging.getLogger("liftbridge")
 

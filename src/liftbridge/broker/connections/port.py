@@ -1,6 +1,6 @@
 """The port for clients and other servers, and what to do if it cannot be opened.
 
-Tests: tests/server/test_server_lifecycle.py.
+Tests: tests/system/server/test_server_lifecycle.py.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import trio
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.parts import ServerStartError
-from liftbridge.listening import open_listeners
-from liftbridge.rpc import Limits
+from liftbridge.net.listening import open_listeners
+from liftbridge.net.rpc import Limits
 
 logger = logging.getLogger("liftbridge")
 

@@ -6,8 +6,6 @@ which the logs were last opened.
 
 Invariant: the id is written only after every log was opened, and so synced, since that boot. An unknown boot
 counts as a stop of the machine. That is harmless for an intact log.
-
-Tests: tests/broker/datadir/test_identity.py.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ The system calls are those of the log (`log/files.py`), with three differences: 
 read these files, their times are synced too, and tests can inspect the disk after each step.
 
 The calls block. Use them in worker threads.
-
-Tests: tests/broker/datadir/test_identity.py.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ only slightly at any speed. A check is one system call without disk access.
 
 Invariant: only this module sets `problem`, and it logs each change.
 
-Tests: tests/server/test_server_disk.py.
+Tests: tests/system/server/test_server_disk.py.
 """
 
 from __future__ import annotations

@@ -15,11 +15,11 @@ import uuid
 from pathlib import Path
 
 from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered
-from liftbridge.metadata import operations
-from liftbridge.metadata.broker_operations import RegisterBroker
-from liftbridge.metadata.operations import OperationError
-from liftbridge.metadata.state import ClusterState, SnapshotError
-from liftbridge.raft import EntryKind
+from liftbridge.core.metadata import operations
+from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.core.metadata.operations import OperationError
+from liftbridge.core.metadata.state import ClusterState, SnapshotError
+from liftbridge.core.raft import EntryKind
 
 
 class LostIdentityError(Exception):

@@ -1,6 +1,6 @@
 """The part of the server that watches the disk and the clock, and syncs the logs.
 
-Tests: tests/server/test_server_disk.py, tests/server/test_server_clock.py.
+Tests: tests/system/server/test_server_disk.py, tests/system/server/test_server_clock.py.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from liftbridge.broker.datadir.boot_marker import BOOT_FILE, power_may_be_lost, 
 from liftbridge.broker.datadir.clock import ClockWatch
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.parts import Part, Parts, ServerProblem
-from liftbridge.exposition import Families
 from liftbridge.log import Flusher
 from liftbridge.log.flusher import LATENCY_BOUNDS
+from liftbridge.util.prometheus import Families
 
 logger = logging.getLogger("liftbridge")
 

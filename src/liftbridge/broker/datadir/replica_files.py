@@ -21,9 +21,9 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from liftbridge.core.metadata.brokers import Broker
+from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.log import delete_log
-from liftbridge.metadata.brokers import Broker
-from liftbridge.metadata.model import Partition, PartitionKey, Stream
 
 logger = logging.getLogger("liftbridge.streams")
 

@@ -10,8 +10,6 @@ therefore lists the replicas that had files. Each line has the UUID of the strea
 replication factor.
 
 The calls block. Use them in worker threads.
-
-Tests: tests/broker/datadir/test_replica_files.py.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from pathlib import Path
 
 from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.broker.datadir.replica_files import ReplicaFiles
-from liftbridge.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.model import PartitionKey, Stream
 
 INVENTORY_FILE = "replicas"
 

@@ -9,8 +9,6 @@ The reserve helps, but it guarantees nothing. Another process may take the relea
 that never had free space has no reserve. The content of the file has no meaning.
 
 The calls block. Use them in worker threads.
-
-Tests: tests/broker/test_partition_health.py.
 """
 
 from __future__ import annotations

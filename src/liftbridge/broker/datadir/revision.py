@@ -1,7 +1,7 @@
 """Stores the revision of the data directory, and those of other servers.
 
 A revision is a number that only rises. If other servers remember a higher one, this directory is an older
-copy of itself (`metadata/revision.py`).
+copy of itself (`core/metadata/revision.py`).
 
 The file `revision` has a line for each known server, with its id and its revision. The first is this server.
 
@@ -18,7 +18,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from liftbridge.broker.datadir.durable_files import replace_file
-from liftbridge.metadata.revision import RANDOM_BITS, Revision
+from liftbridge.core.metadata.revision import RANDOM_BITS, Revision
 
 REVISION_FILE = "revision"
 # The maximum number of servers that are remembered.

@@ -9,7 +9,7 @@ Invariants:
 - A statement without the right key changes no identity.
 - A call with the metadata is never forwarded again, with or without the key.
 
-Tests: tests/clustering/test_forwarding_secured.py.
+Tests: tests/system/clustering/test_forwarding_secured.py.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ import secrets
 from dataclasses import replace
 
 from liftbridge.broker.authz.authorizer import identity_of
-from liftbridge.credentials import HEADER as AUTHORIZATION
-from liftbridge.rpc import CallContext
-from liftbridge.rpc.call import Guard
+from liftbridge.net.rpc import CallContext
+from liftbridge.net.rpc.call import Guard
+from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 
 FORWARDED = "liftbridge-forwarded"
 GET_KEY = "forwarding.key"

@@ -1,12 +1,12 @@
 """The error with which a handler says that another server has to answer its call.
 
-Tests: tests/clustering/test_forwarded_calls.py.
+Tests: tests/system/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations
 
-from liftbridge.reasons import LED_ELSEWHERE, Reason
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.reasons import LED_ELSEWHERE, Reason
 
 
 class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped

@@ -13,7 +13,7 @@ Invariants:
 - Only calls that clients may repeat (`authz/rpcs.py`) are forwarded.
 - The client receives whole messages only, even if the other server dies in the middle of one.
 
-Tests: tests/clustering/test_forwarded_calls.py.
+Tests: tests/system/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from typing import Any, TypeVar, cast
 import trio
 from google.protobuf.message import Message
 
-from liftbridge._wire import whole_messages
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.forwarding.callers import FORWARDED, Callers, metadata_value
@@ -35,15 +34,16 @@ from liftbridge.broker.forwarding.go_subscriptions import GoSubscriptions
 from liftbridge.broker.forwarding.redirects import Redirects
 from liftbridge.broker.forwarding.upstreams import Upstreams
 from liftbridge.broker.parts import Parts
-from liftbridge.client.connection import Call
+from liftbridge.client._connections.connection import Call
+from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.client.errors import RpcError
-from liftbridge.client.relays import UNREACHABLE
-from liftbridge.credentials import HEADER as AUTHORIZATION
-from liftbridge.exposition import Families
-from liftbridge.grpc_messages import message_frame
-from liftbridge.reasons import Reason
-from liftbridge.rpc import CallContext, Frames, Request, RpcFailedError, StatusCode, rpc_error
-from liftbridge.rpc import Metadata as CallMetadata
+from liftbridge.native._wire import whole_messages
+from liftbridge.net.rpc import CallContext, Frames, Request, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import Metadata as CallMetadata
+from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
+from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.reasons import Reason
+from liftbridge.util.prometheus import Families
 
 FIRST_BACKOFF, MAX_BACKOFF = 0.02, 0.5
 # The part of a client's timeout that may be spent waiting for a leader. The rest is for reporting the cause.

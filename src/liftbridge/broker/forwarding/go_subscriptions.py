@@ -12,7 +12,7 @@ therefore ended with UNAVAILABLE beforehand:
 
 The client cannot be told from other Go programs, which get the same treatment.
 
-Tests: tests/clustering/test_forwarded_calls.py.
+Tests: tests/system/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import trio
 from liftbridge.broker.cluster.cluster import Cluster
 from liftbridge.broker.forwarding.callers import FORWARDED, is_go_program, metadata_value
 from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.rpc import Request, Status, StatusCode, rpc_error
+from liftbridge.net.rpc import Request, Status, StatusCode, rpc_error
 
 INTERRUPT = "forwarding.interrupt"
 # The timeout for the other servers, and the part of it in which the statuses travel to the clients.

@@ -10,7 +10,7 @@ known to route by itself and has evidently reached this server by its own advert
   a subscription was ended here by a change of the leader. The status is UNAVAILABLE, which a generated stub
   has just had to handle as well.
 
-Tests: tests/clustering/test_forwarded_calls.py, tests/client/test_client_one_address.py.
+Tests: tests/system/clustering/test_forwarded_calls.py, tests/client/test_client_one_address.py.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ import trio
 
 from liftbridge.broker.forwarding.callers import is_go_program, is_python_client, metadata_value
 from liftbridge.broker.forwarding.errors import NotResponsibleError
-from liftbridge.client.relays import UNREACHABLE
-from liftbridge.rpc import CallContext, StatusCode, rpc_error
+from liftbridge.client._connections.relays import UNREACHABLE
+from liftbridge.net.rpc import CallContext, StatusCode, rpc_error
 
 # How long an interrupted subscription is remembered. go-liftbridge returns at once.
 RETURN_SECONDS = 5.0

@@ -7,7 +7,7 @@ links of `broker/peers`, so that readers delay neither consensus nor replication
 Invariant: a connection carries calls only after the handshake of `broker/peers` has shown that the expected
 server of this cluster is at its other end. So no token or key is sent to anybody else.
 
-Tests: tests/clustering/test_forwarded_calls.py.
+Tests: tests/system/clustering/test_forwarded_calls.py.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from liftbridge.broker.peers import HandshakeError, LinkError, Purpose, link_lim
 from liftbridge.broker.peers.call_pipe import SERVICE, DialedCall, HandshakeMessages
 from liftbridge.broker.peers.handshake import Handshake
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.client.connection import Call, Connection, open_connection, split_address
+from liftbridge.client._connections.connection import Call, Connection, open_connection, split_address
 from liftbridge.client.errors import RpcError, StatusCode, UnavailableError
 from liftbridge.client.options import Options
-from liftbridge.rpc import CallContext
+from liftbridge.net.rpc import CallContext
 
 # Servers from this feature level on accept the identity of a forwarded client. To earlier ones, a forwarded
 # call is a call of this server with the client's token.

@@ -1,10 +1,10 @@
 """Publishes the activity stream: an event for each metadata operation that may interest clients.
 
-The controller reports each applied operation to `note`, and `metadata/activity.py` converts it to an event.
-One task publishes the events one at a time, and waits until each is stored. The events therefore have the
-order of the operations, none is omitted, and an event that cannot be stored delays the following ones. The
-queue in memory is limited. Operations beyond it, and those from before a start, are read from the journal,
-which keeps them until their events are stored.
+The controller reports each applied operation to `note`, and `core/metadata/activity.py` converts it to an
+event. One task publishes the events one at a time, and waits until each is stored. The events therefore have
+the order of the operations, none is omitted, and an event that cannot be stored delays the following ones.
+The queue in memory is limited. Operations beyond it, and those from before a start, are read from the
+journal, which keeps them until their events are stored.
 
 The server that leads the partition of the stream publishes the events. All servers apply all operations, so a
 new leader continues after the last event in the stream.
@@ -17,7 +17,7 @@ Invariants:
 - An event is published after its operation is durable. It is published again only if its ack did not arrive.
 - With the ack policy `none`, no event is published twice, and it is unknown whether it was stored.
 
-Tests: tests/server/test_server_activity.py.
+Tests: tests/system/server/test_server_activity.py.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ from liftbridge.broker.internal_streams.publisher import InternalPublisher, NotS
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.publisher import Signal
+from liftbridge.core.metadata.activity import abridged, event_of
+from liftbridge.core.metadata.operations import Operation, OperationError
+from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
-from liftbridge.metadata.activity import abridged, event_of
-from liftbridge.metadata.operations import Operation, OperationError
-from liftbridge.metadata.validation import ACTIVITY_STREAM
 from liftbridge.proto import api_pb2
 
 # In the directory of the metadata.

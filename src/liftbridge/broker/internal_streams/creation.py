@@ -8,7 +8,7 @@ change the number of partitions: that number decides in which partition a cursor
 The first server of a cluster creates the streams without other replicas. They get more replicas as other
 servers join (`cluster/reassignment.py`), so that cursors survive the loss of any server.
 
-Tests: tests/clustering/test_cluster_growth.py.
+Tests: tests/system/clustering/test_cluster_growth.py.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.partitions.readiness import Readiness
 from liftbridge.broker.partitions.streams import Streams
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import StreamSettings
-from liftbridge.metadata.operations import CreateStream
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
+from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.operations import CreateStream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
+from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.rpc import StatusCode, rpc_error
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # A start reads all messages that compaction has not removed, and compaction excludes the active segment.
 # Small segments limit both.

@@ -5,7 +5,7 @@ Only the leader of a partition knows the newest position of each cursor. Other s
 at a time, so neither a message nor the memory for it grows with the number of cursors. Servers of the first
 version do not support these requests. What they lead is missing, and the list says so.
 
-Tests: tests/server/test_server_group_admin.py, tests/clustering/test_group_admin.py.
+Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from liftbridge.broker.internal_streams.cursor_index import CursorIndex
 from liftbridge.broker.internal_streams.cursor_positions import is_current, parse_key
 from liftbridge.broker.internal_streams.cursors import NONE_SET, SWITCH_ON, Cursors
 from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
-from liftbridge.metadata.operation_format import decode_message
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import CURSORS_STREAM
-from liftbridge.metadata.words import GROUP_CURSORS
+from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2
-from liftbridge.rpc import RpcFailedError
+from liftbridge.util.words import GROUP_CURSORS
 
 LIST = "cursors.list"
 # The maximum number of cursors in an answer of another server.

@@ -10,8 +10,6 @@ A position without a UUID was set before its stream existed. It belongs to the n
 stores the index of the last deletion of that name, or 0, and the next deletion invalidates it. Positions of
 the released version have neither value. They count as set before any deletion. That is correct, because
 deletions are recorded with the name only when no server of that version runs any more.
-
-Tests: tests/broker/internal_streams/test_cursor_index.py.
 """
 
 from __future__ import annotations
@@ -19,9 +17,9 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.words import GROUP_CURSORS
+from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import internal_pb2
+from liftbridge.util.words import GROUP_CURSORS
 
 
 class CursorKey(NamedTuple):

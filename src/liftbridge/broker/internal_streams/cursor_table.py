@@ -5,8 +5,6 @@ the table needs no journal, no sync and no recovery. SQLite uses a small, fixed 
 in the page cache.
 
 All calls except the first may wait for the disk. Use them in worker threads.
-
-Tests: tests/broker/internal_streams/test_cursor_index.py.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ Invariants:
 - A fetch returns the position of the last answered set or a later one, until the stream is deleted.
 - Locks exist only during the calls that use them. The indexes have a size limit.
 
-Tests: tests/server/test_server_cursors.py.
+Tests: tests/system/server/test_server_cursors.py.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 from liftbridge.broker.internal_streams.publisher import InternalPublisher, NotStoredError
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.core.metadata.groups import Group
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.log import LogClosedError, LogError
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.groups import Group
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import CURSORS_STREAM, shown
-from liftbridge.metadata.words import GROUP_CURSORS
-from liftbridge.rpc import Metadata, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import Metadata, RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.words import GROUP_CURSORS
 
 # The timeout of a call without a deadline.
 TIMEOUT_SECONDS = 5.0

@@ -4,7 +4,7 @@ Somebody else may store a position at the same time, and has read further. Only 
 tell what comes first, so other servers ask it. Earlier versions do not support these requests. There, the
 position is published, and may replace one that was stored a moment ago.
 
-Tests: tests/clustering/test_group_starts.py.
+Tests: tests/system/clustering/test_group_starts.py.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ import trio
 from liftbridge.broker.internal_streams.cursor_listing import Ask, PartitionOf
 from liftbridge.broker.internal_streams.cursors import Cursors, finish_all, partition_of_cursor
 from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
-from liftbridge.metadata.operation_format import decode_message
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import internal_pb2
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
 
 STORE_MISSING = "cursors.store-missing"
 # The maximum number of cursors in a request.

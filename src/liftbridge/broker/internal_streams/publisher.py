@@ -8,7 +8,7 @@ Invariants:
 - An inbox has a subscription before its first message is sent.
 - A late ack, or the ack of another stream, wakes no caller.
 
-Tests: tests/server/test_server_cursors.py.
+Tests: tests/system/server/test_server_cursors.py.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge._wire import CollectingSink, decode_ack_envelope
 from liftbridge.broker.partitions.publisher import NatsUnavailableError, Publisher, PublishRefusedError
-from liftbridge.metadata.model import Stream
+from liftbridge.core.metadata.model import Stream
+from liftbridge.native._wire import CollectingSink, decode_ack_envelope
 from liftbridge.proto import api_pb2
 
 

@@ -54,11 +54,10 @@ from liftbridge.broker.metadata.initial_journal import BootstrapError, CreateClu
 from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered, read_entries
 from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.raft_node import BusyError, NotLeadingError, RaftNode
-from liftbridge.metadata import operations
-from liftbridge.metadata.broker_operations import RegisterBroker
-from liftbridge.metadata.brokers import BrokerState
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import (
+from liftbridge.core.metadata import operations
+from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import (
     EXPLICIT_UPGRADE_LEVEL,
     FEATURE_LEVEL,
     check_level,
@@ -66,22 +65,23 @@ from liftbridge.metadata.features import (
     level_of,
     supported_level,
 )
-from liftbridge.metadata.model import NO_MORE, Guarantees, Mirror, Stream, StreamSettings
-from liftbridge.metadata.operations import (
+from liftbridge.core.metadata.model import NO_MORE, Guarantees, Mirror, Stream, StreamSettings
+from liftbridge.core.metadata.operations import (
     CreateStream,
     DeleteStream,
     FinishUpgrade,
     Operation,
     OperationError,
 )
-from liftbridge.metadata.placement import Placement, place
-from liftbridge.metadata.state import ClusterState, Outcome, SnapshotError
-from liftbridge.metadata.validation import (
+from liftbridge.core.metadata.placement import Placement, place
+from liftbridge.core.metadata.state import ClusterState, Outcome, SnapshotError
+from liftbridge.core.metadata.validation import (
     check_create_stream,
     check_delete_stream,
     resolve_replication_factor,
 )
-from liftbridge.raft import EntryKind, Message, Options, Snapshot
+from liftbridge.core.raft import EntryKind, Message, Options, Snapshot
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 logger = logging.getLogger("liftbridge.metadata")
 

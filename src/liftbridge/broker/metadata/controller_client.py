@@ -5,8 +5,6 @@ other requests can be repeated.
 
 The errors are those of the Raft node of this server, so `Controller.change` handles both cases alike. This
 module repeats nothing.
-
-Tests: tests/broker/metadata/test_forwarding.py.
 """
 
 from __future__ import annotations
@@ -24,8 +22,8 @@ from liftbridge.broker.metadata.forwarding import (
     decode_answer,
 )
 from liftbridge.broker.metadata.raft_node import NotLeadingError, RaftNode
-from liftbridge.metadata.broker_operations import RegisterBroker
-from liftbridge.metadata.errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 
 class ControllerClient:

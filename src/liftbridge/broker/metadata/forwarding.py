@@ -17,10 +17,9 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.metadata.broker_operations import MarkBroker, RegisterBroker
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.mirror_operations import CheckMirror, PromoteMirror, StopMirror
-from liftbridge.metadata.operations import (
+from liftbridge.core.metadata.broker_operations import MarkBroker, RegisterBroker
+from liftbridge.core.metadata.mirror_operations import CheckMirror, PromoteMirror, StopMirror
+from liftbridge.core.metadata.operations import (
     CreateStream,
     DeleteStream,
     FinishUpgrade,
@@ -29,10 +28,11 @@ from liftbridge.metadata.operations import (
     ResumeStream,
     SetStreamReadonly,
 )
-from liftbridge.metadata.replica_operations import Balance
-from liftbridge.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
+from liftbridge.core.metadata.replica_operations import Balance
+from liftbridge.core.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
+from liftbridge.core.raft import NodeId
 from liftbridge.proto import internal_pb2
-from liftbridge.raft import NodeId
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 PROPOSE = "metadata.propose"
 READ = "metadata.read"

@@ -9,8 +9,6 @@ Invariants:
   marked but has no journal has lost it, and is never taken for a new one.
 - The file `refill` exists from before such a journal is created until the server has registered. So the other
   servers learn that the replicas here may lack something, whatever ends the process in between.
-
-Tests: tests/broker/cluster/test_bootstrap.py, tests/broker/cluster/test_replacement.py.
 """
 
 from __future__ import annotations
@@ -26,9 +24,9 @@ from pathlib import Path
 from liftbridge.broker.datadir.durable_files import replace_file, sync_directory
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import Journal, JournalError
-from liftbridge.metadata.features import FEATURE_LEVEL
-from liftbridge.metadata.operations import FinishUpgrade
-from liftbridge.raft import Entry, EntryKind, Members, encode_members
+from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.core.metadata.operations import FinishUpgrade
+from liftbridge.core.raft import Entry, EntryKind, Members, encode_members
 
 REFILL_FILE = "refill"
 _NEW_DIRECTORY = "metadata.new"

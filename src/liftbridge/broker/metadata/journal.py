@@ -62,7 +62,7 @@ from liftbridge.broker.metadata.journal_format import (
     snapshot_path,
 )
 from liftbridge.broker.metadata.journal_recovery import Recovery, read_entries
-from liftbridge.raft import Entry, HardState, Snapshot, SnapshotMeta
+from liftbridge.core.raft import Entry, HardState, Snapshot, SnapshotMeta
 
 __all__ = [
     "KEPT_JOURNALS",

@@ -24,8 +24,6 @@ two entries were separate records, a power failure could keep the last and lose 
 like damage.
 
 Version 1 stored operations without terms, for a server without a cluster.
-
-Tests: tests/broker/metadata/test_metadata_journal.py.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from pathlib import Path
 
 from liftbridge._log import crc32c
 from liftbridge.broker.datadir.format_version import BARRIER_INDEX
-from liftbridge.raft import (
+from liftbridge.core.raft import (
     Entry,
     EntryKind,
     HardState,

@@ -11,8 +11,6 @@ Invariants:
   then fails and names the position. No data is dropped silently.
 - If a journal follows an entry that neither a snapshot nor an earlier journal contains, it was created for a
   snapshot from the leader that was never completed. It is removed if nothing was stored in it.
-
-Tests: tests/broker/metadata/test_metadata_journal.py.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ from liftbridge.broker.metadata.journal_format import (
     parse_record,
     record_bytes,
 )
-from liftbridge.raft import Entry, HardState, Snapshot
+from liftbridge.core.raft import Entry, HardState, Snapshot
 
 logger = logging.getLogger("liftbridge.metadata")
 

@@ -1,5 +1,5 @@
-"""The Raft node of this server. It connects the pure Raft core (`liftbridge.raft`) with the journal and the
-metadata.
+"""The Raft node of this server. It connects the pure Raft core (`liftbridge.core.raft`) with the journal and
+the metadata.
 
 After each change to the core, the caller calls `drain`. It writes to the journal, informs the core, sends the
 messages that had to wait for the disk, applies committed entries, and takes snapshots. One task drains at a
@@ -37,7 +37,7 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered
-from liftbridge.raft import (
+from liftbridge.core.raft import (
     Entry,
     EntryKind,
     HardState,

@@ -11,7 +11,7 @@ Invariants:
 - Only messages that the source has committed are copied, and only into the history that they belong to.
 - A copier that has failed for `QUIET_SECONDS` has a problem, until it copies again.
 
-Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from liftbridge.broker.mirrors.sources import (
 from liftbridge.broker.mirrors.target import EndedError, Target, report
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.subscriptions import GAPS
-from liftbridge.client.connection import Call, Connection
+from liftbridge.client._connections.connection import Call, Connection
 from liftbridge.client.errors import DeadlineExceededError, RpcError, StatusCode, UnavailableError
-from liftbridge.grpc_messages import message_frame
+from liftbridge.core.metadata.model import SourceCheck
 from liftbridge.log import LogError
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import SourceCheck
 from liftbridge.proto import api_pb2
-from liftbridge.reasons import Reason
+from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # The pause after a fault doubles from the first to the second time.
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 2.0

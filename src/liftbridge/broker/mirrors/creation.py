@@ -4,7 +4,7 @@ Invariants:
 - A mirror is readonly and without a NATS subscription from its first operation on.
 - The mirror of an encrypted stream is encrypted, unless its creator has asked for plain text.
 
-Tests: tests/server/test_server_mirrors.py, tests/server/test_server_mirror_state.py.
+Tests: tests/system/server/test_server_mirrors.py, tests/system/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
@@ -15,15 +15,6 @@ from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.backup.description import (
-    carried_settings,
-    definition_of,
-    has_server_subject,
-    inherited,
-    moved_subject,
-    subjects_of,
-)
-from liftbridge.backup.state import ExportedStream, export_stream
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.mirror_sources import MirrorSource
 from liftbridge.broker.config.partition_settings import complete_settings
@@ -33,23 +24,32 @@ from liftbridge.broker.mirrors.faults import MirrorError, source_error
 from liftbridge.broker.mirrors.sources import OPTIONS, Sources, SourceStream
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.streams import Streams
-from liftbridge.client.client import Client
+from liftbridge.broker.stream_state.description import (
+    carried_settings,
+    definition_of,
+    has_server_subject,
+    inherited,
+    moved_subject,
+    subjects_of,
+)
+from liftbridge.broker.stream_state.state import ExportedStream, export_stream
+from liftbridge.client._client import Client
 from liftbridge.client.errors import LiftbridgeError
-from liftbridge.metadata.errors import MetadataCode, MetadataError, invalid
-from liftbridge.metadata.features import FOLLOWING_LEVEL
-from liftbridge.metadata.mirrors import mirror_of
-from liftbridge.metadata.model import OWN_SUBJECTS, Followed, Mirror, Stream, StreamSettings
-from liftbridge.metadata.operations import AddPartitions
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import (
+from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.mirrors import mirror_of
+from liftbridge.core.metadata.model import OWN_SUBJECTS, Followed, Mirror, Stream, StreamSettings
+from liftbridge.core.metadata.operations import AddPartitions
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import (
     CURSORS_STREAM,
     RESERVED_NAMES,
     check_add_partitions,
     is_stream_name,
     shown,
 )
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
 from liftbridge.proto import backup_pb2, cluster_pb2
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 OLDER_SOURCE = (
     "the source runs a version before 0.4, which exports no work queues and no erasures: after a promotion, "

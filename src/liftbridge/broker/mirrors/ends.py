@@ -1,6 +1,6 @@
 """Asks the leaders of a mirror's partitions where they end, and answers such requests.
 
-Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import State
 from liftbridge.broker.parts import Parts
-from liftbridge.metadata.model import PartitionKey, Stream
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.proto import internal_pb2
 
 ENDS = "mirrors.ends"

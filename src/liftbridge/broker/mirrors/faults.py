@@ -3,7 +3,7 @@
 Invariant: the problem of a mirror says that its partition stores and can be read. Another leader would not
 help, and readers of the copy need it most when the source is gone.
 
-Tests: tests/server/test_server_mirrors.py.
+Tests: tests/system/server/test_server_mirrors.py.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ Invariants:
 - A queue is imported only when the mirror has the dead letters that it refers to.
 - Everything that consumers had confirmed in the source by `MirrorProgress.state_ns` is imported.
 
-Tests: tests/server/test_server_mirror_state.py, tests/clustering/test_mirrored_clusters.py.
+Tests: tests/system/server/test_server_mirror_state.py, tests/system/clustering/test_mirrored_clusters.py.
 """
 
 from __future__ import annotations
@@ -26,10 +26,6 @@ from dataclasses import dataclass, replace
 import trio
 
 from liftbridge import client as lc
-from liftbridge.backup import state
-from liftbridge.backup.description import definition_of, settings_in_effect, subjects_of
-from liftbridge.backup.kinds import StateStores, kind_of
-from liftbridge.backup.state import ExportedStream, ItemKey
 from liftbridge.broker.config.partition_settings import in_effect
 from liftbridge.broker.internal_streams.cursors import SWITCH_ON
 from liftbridge.broker.metadata.controller import Controller
@@ -40,15 +36,19 @@ from liftbridge.broker.mirrors.missed_erasures import absent_ranges
 from liftbridge.broker.mirrors.sources import Sources, SourceStream
 from liftbridge.broker.mirrors.target import EndedError, Target
 from liftbridge.broker.partition_health import Cause, Problem, Source
-from liftbridge.metadata.erasures import MAX_AT_ONCE
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.features import FOLLOWING_LEVEL
-from liftbridge.metadata.mirror_operations import FollowSource
-from liftbridge.metadata.mirrors import edit_for
-from liftbridge.metadata.model import OWN_SUBJECTS, Followed, Stream, StreamSettings
-from liftbridge.metadata.validation import CURSORS_STREAM, check_more_subjects
+from liftbridge.broker.stream_state import state
+from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
+from liftbridge.broker.stream_state.kinds import StateStores, kind_of
+from liftbridge.broker.stream_state.state import ExportedStream, ItemKey
+from liftbridge.core.metadata.erasures import MAX_AT_ONCE
+from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.mirror_operations import FollowSource
+from liftbridge.core.metadata.mirrors import edit_for
+from liftbridge.core.metadata.model import OWN_SUBJECTS, Followed, Stream, StreamSettings
+from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subjects
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
-from liftbridge.rpc import RpcFailedError
+from liftbridge.protocol.metadata_errors import MetadataError
 
 POLL_INTERVAL = 2.0
 # With many mirrors, each polls less often, so that a server makes at most so many polls per second.

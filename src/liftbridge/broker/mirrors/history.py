@@ -8,8 +8,6 @@ Retention, compaction or a purge may have removed the anchor on either side. The
 the source reports an unclean election that no comparison has covered yet. Earlier versions report none.
 
 Invariant: nothing is appended behind the anchor before `confirmed` is true.
-
-Tests: tests/broker/test_mirror_history.py.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A source remembers only its latest erasures. If it has forgotten some that the m
 reads the partition again, and erases every message that the source does not have any more. It cannot tell
 those from messages that the source has compacted, and errs on the side of erasing.
 
-Tests: tests/server/test_server_mirror_state.py.
+Tests: tests/system/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 
 from liftbridge import client as lc
-from liftbridge.backup.messages import offset_of
+from liftbridge.broker.stream_state.messages import offset_of
 
 
 async def absent_ranges(

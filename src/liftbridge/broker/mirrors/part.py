@@ -8,7 +8,7 @@ Invariants:
 - A partition has at most one task here, and the next one starts when it has ended.
 - A server without mirrors has no task but the one that waits for a change.
 
-Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.backup.kinds import StateStores
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.config.mirror_sources import KEY
 from liftbridge.broker.config.values import ConfigError
@@ -37,10 +36,11 @@ from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.parts import Part, Parts, ServerProblem, ServerStartError
-from liftbridge.exposition import Families
-from liftbridge.metadata.model import PartitionKey, Stream
-from liftbridge.metadata.operations import Operation
-from liftbridge.metadata.state import Outcome
+from liftbridge.broker.stream_state.kinds import StateStores
+from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.operations import Operation
+from liftbridge.core.metadata.state import Outcome
+from liftbridge.util.prometheus import Families
 
 # How often the file of the sources is looked at, while there are mirrors.
 REFRESH_SECONDS = 2.0

@@ -12,7 +12,7 @@ problem that says so. Any server continues it when it is asked again.
 
 Invariant: everything up to a reported offset is committed, and the first new message comes right after it.
 
-Tests: tests/server/test_server_mirrors.py, tests/server/test_server_mirror_state.py.
+Tests: tests/system/server/test_server_mirrors.py, tests/system/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from liftbridge.broker.mirrors.target import EndedError
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.features import FOLLOWING_LEVEL
-from liftbridge.metadata.mirror_operations import PromoteMirror, StopMirror
-from liftbridge.metadata.mirrors import mirror_of
-from liftbridge.metadata.model import Followed, PartitionKey, Stream
-from liftbridge.metadata.operation_format import decode_stream_id
-from liftbridge.metadata.validation import dead_letter_namespace
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.mirror_operations import PromoteMirror, StopMirror
+from liftbridge.core.metadata.mirrors import mirror_of
+from liftbridge.core.metadata.model import Followed, PartitionKey, Stream
+from liftbridge.core.metadata.operation_format import decode_stream_id
+from liftbridge.core.metadata.validation import dead_letter_namespace
 from liftbridge.proto import cluster_pb2, internal_pb2
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 COPY_STATE = "mirrors.copy-state"
 # How long each step waits for the leaders, and how often it asks them.

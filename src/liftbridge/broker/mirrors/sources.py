@@ -8,7 +8,7 @@ Invariants:
 - A file that cannot be used leaves the last sources in use.
 - A source has connections only while somebody uses it.
 
-Tests: tests/server/test_server_mirrors.py.
+Tests: tests/system/server/test_server_mirrors.py.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from ssl import SSLContext
 
 import trio
 
-from liftbridge.backup.state import ExportedStream, export_stream
 from liftbridge.broker.config.mirror_sources import KEY, MirrorSource, read_sources
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.faults import START_ANEW, MirrorError, source_error
 from liftbridge.broker.partition_health import Cause
-from liftbridge.client.client import Client
-from liftbridge.client.connection import Connection
-from liftbridge.client.credentials import Credentials
+from liftbridge.broker.stream_state.state import ExportedStream, export_stream
+from liftbridge.client._client import Client
+from liftbridge.client._connections.connection import Connection
+from liftbridge.client._connections.credentials import Credentials
+from liftbridge.client._connections.routing import Router, open_router
+from liftbridge.client._connections.tls import tls_context
 from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError, StatusCode
 from liftbridge.client.options import Options
-from liftbridge.client.routing import Router, open_router
-from liftbridge.client.tls import tls_context
-from liftbridge.file_state import FileState, state_of
-from liftbridge.metadata.model import Mirror
-from liftbridge.metadata.validation import shown
+from liftbridge.core.metadata.model import Mirror
+from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
+from liftbridge.util.file_state import FileState, state_of
 
 # How often a mirror asks where its source ends.
 LOOK_SECONDS = 1.0

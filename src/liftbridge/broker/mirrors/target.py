@@ -7,7 +7,7 @@ Invariants:
 - Nothing is appended once the leadership has ended, or the metadata says that the mirror has stopped.
 - At most `UNCOMMITTED_BYTES` and one read wait for their commit.
 
-Tests: tests/server/test_server_mirrors.py, tests/clustering/test_mirrored_clusters.py.
+Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partition_health import Problem, Source
 from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.partition import Partition
+from liftbridge.core.metadata.mirror_operations import CheckMirror
+from liftbridge.core.metadata.model import Mirror, SourceCheck
 from liftbridge.log import Log
-from liftbridge.metadata.mirror_operations import CheckMirror
-from liftbridge.metadata.model import Mirror, SourceCheck
 from liftbridge.proto import api_pb2
 
 UNCOMMITTED_BYTES = 8 << 20

@@ -6,18 +6,18 @@ them answer, so whoever creates the overlap gets a warning.
 
 Members of one load-balance group do not overlap, because NATS gives each message to only one of them.
 
-Tests: tests/server/test_server_nats_neighbour.py.
+Tests: tests/system/server/test_server_nats_neighbour.py.
 """
 
 from __future__ import annotations
 
 from liftbridge.broker.config.keys import Config
 from liftbridge.broker.config.partition_settings import has_nats_acks
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.recorded_subjects import RecordedSubjects
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.subject_index import SubjectIndex
-from liftbridge.metadata.validation import shown
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.subject_index import SubjectIndex
+from liftbridge.core.metadata.validation import shown
 
 
 class AnsweringStreams:

@@ -6,19 +6,19 @@ Invariants:
 - Messages that the log has are skipped, so the same ones may be appended again.
 - The log knows the ids of the copies for the rest of their window, as the original log does.
 
-Tests: tests/clustering/test_restoring.py.
+Tests: tests/system/clustering/test_restoring.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from liftbridge._wire import ttl_of
 from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.log import BatchBuilder, Log, LogError
-from liftbridge.metadata.errors import invalid
-from liftbridge.metadata.words import ADDED_HEADERS
+from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.metadata_errors import invalid
+from liftbridge.util.words import ADDED_HEADERS
 
 BATCH_BYTES = 256 << 10
 # The largest number of offsets that a partition may leave out between two messages.

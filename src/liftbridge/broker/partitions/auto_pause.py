@@ -20,7 +20,7 @@ from math import inf
 import trio
 
 from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.metadata.errors import MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # The delay after an error, and the shortest one for partitions that something else keeps open.
 RETRY_DELAY = 1.0

@@ -1,6 +1,6 @@
 """Consumer groups on this server: joins, leaves, assignments, and the expiry of silent members.
 
-The metadata has the members and assignments of each group (`metadata/groups.py`). One server is the
+The metadata has the members and assignments of each group (`core/metadata/groups.py`). One server is the
 coordinator of a group. Members ask it for their assignments, and each request counts as a heartbeat. It
 removes a member after `groups.consumer.timeout` without one. The controller counts reports that a coordinator
 does not respond, and chooses another one.
@@ -31,9 +31,8 @@ from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import answer, answer_not_controller, answer_refused
 from liftbridge.broker.partitions.group_fencing import Fences
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.metadata.coordinator_reports import CoordinatorReports
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.groups import (
+from liftbridge.core.metadata.coordinator_reports import CoordinatorReports
+from liftbridge.core.metadata.groups import (
     Group,
     Member,
     check_ids,
@@ -44,11 +43,12 @@ from liftbridge.metadata.groups import (
     not_a_member,
     refused,
 )
-from liftbridge.metadata.operations import ChangeGroupCoordinator, JoinGroup, LeaveGroup, Operation
-from liftbridge.metadata.state import ClusterState, Outcome
-from liftbridge.metadata.validation import shown
+from liftbridge.core.metadata.operations import ChangeGroupCoordinator, JoinGroup, LeaveGroup, Operation
+from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.core.metadata.validation import shown
+from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import internal_pb2
-from liftbridge.rpc import StatusCode, rpc_error
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 REPORT = "group.report"
 # The maximum number of waiting joins, leaves and changes of coordinators.

@@ -8,7 +8,7 @@ Invariants:
 - Copies and the messages that go through NATS leave in the order in which this server took them.
 - While the queue is full, new messages go through NATS.
 
-Tests: tests/server/test_server_direct.py.
+Tests: tests/system/server/test_server_direct.py.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ import logging
 
 import trio
 
-from liftbridge._wire import MAX_UNCONFIRMED_BYTES, CopyQueue
-from liftbridge.nats.connection import NatsConnection, NatsUnavailableError
-from liftbridge.sockets import Turn
+from liftbridge.native._wire import MAX_UNCONFIRMED_BYTES, CopyQueue
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.net.sockets import Turn
 
 # The pause before a PING, so that one confirms many copies. Each delays the messages that arrive meanwhile.
 CONFIRM_SECONDS = 0.1

@@ -15,7 +15,7 @@ The result has to be that of the trip. So a message goes through NATS unless all
 | NATS has just shown that it delivers a message of this subject and size | `DirectPath` |
 | NATS has confirmed all but some MiB of the copies | `CopyQueue` |
 
-`DirectPath` and `CopyQueue` are in `native/wire_direct.pxi`.
+`DirectPath` and `CopyQueue` are in `native/wire/direct.pxi`.
 
 NATS delivers the copy to the leader, too. Its mark names the partition, and every leader of that partition
 drops it, also a later one. If the log of a later leader lacks the message, it was lost with its leader, like
@@ -27,19 +27,19 @@ connection they could overtake the messages that go through NATS.
 
 Invariant: the messages that one server takes for a partition are stored in that order, whichever way they go.
 
-Tests: tests/server/test_server_direct.py, tests/clustering/test_direct_publishing.py.
+Tests: tests/system/server/test_server_direct.py, tests/system/clustering/test_direct_publishing.py.
 """
 
 from __future__ import annotations
 
 import secrets
 
-from liftbridge._wire import DirectPath, PartitionSink, PlainRoute, RouteTable
 from liftbridge.broker.partitions.copies import Copies
-from liftbridge.metadata.features import MARKS_LEVEL
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.subject_index import SubjectIndex
+from liftbridge.core.metadata.features import MARKS_LEVEL
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.subject_index import SubjectIndex
+from liftbridge.native._wire import DirectPath, PartitionSink, PlainRoute, RouteTable
 
 
 class DirectPaths:

@@ -1,9 +1,9 @@
 """Removes erased messages from the files of the replicas on this server.
 
-The metadata names the erased offsets (`metadata/erasures.py`), and each log hides them at once. The eraser
-then makes sure that no file has them. It keeps nothing over a restart that it would have to trust: it looks
-for all named offsets again when a log was opened, truncated or repaired. So it does not matter where a crash
-came, or from which replica a log got its messages.
+The metadata names the erased offsets (`core/metadata/erasures.py`), and each log hides them at once. The
+eraser then makes sure that no file has them. It keeps nothing over a restart that it would have to trust: it
+looks for all named offsets again when a log was opened, truncated or repaired. So it does not matter where a
+crash came, or from which replica a log got its messages.
 
 A log that has completed fewer erasures than the metadata has forgotten is an old copy, such as a directory
 from a snapshot of the disk. It is deleted, and the leader's log is copied. If no other replica is in sync,
@@ -15,7 +15,7 @@ Invariants:
 - At most one thread works on a log, and none starts on a log that is closing or offline.
 - Partitions without erasures cost nothing.
 
-Tests: tests/clustering/test_erasures.py, tests/server/test_server_erasures.py.
+Tests: tests/system/clustering/test_erasures.py, tests/system/server/test_server_erasures.py.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ import trio
 from liftbridge.broker.partition_health import Cause, Problem
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.metadata.model import Erasures
 from liftbridge.log import CleaningStoppedError, Log, LogClosedError, LogError, Throttle
 from liftbridge.log.erasure import note_completed, read_completed
-from liftbridge.metadata.model import Erasures
 
 # How often the eraser looks for logs that were opened again, repaired, or have reached an erased offset.
 LOOK_SECONDS = 0.25

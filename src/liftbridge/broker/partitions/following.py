@@ -2,7 +2,7 @@
 
 Invariant: the fetches from one leader end before those from the next begin.
 
-Tests: tests/clustering/test_deposed_leader.py.
+Tests: tests/system/clustering/test_deposed_leader.py.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ epochs, and the first member takes over from all of them.
 An entry lives as long as its subscription, so the table has one entry per open subscription of a group. The
 data path is unchanged, except that a member waits for messages in its own cancel scope.
 
-Tests: tests/server/test_server_groups.py.
+Tests: tests/system/server/test_server_groups.py.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ import trio
 
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.metadata.groups import Group
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import shown
+from liftbridge.core.metadata.groups import Group
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import shown
+from liftbridge.net.rpc import Frames, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.rpc import Frames, StatusCode, rpc_error
 
 # An epoch that is lower than that of any subscription.
 _NONE = -1

@@ -15,10 +15,10 @@ from collections.abc import Awaitable
 
 import trio
 
-from liftbridge._wire import Histogram
 from liftbridge.broker.partition_health import Cause, Problem
 from liftbridge.log.flusher import LATENCY_BOUNDS
-from liftbridge.nats.connection import MAX_PENDING, NatsConnection
+from liftbridge.native._wire import Histogram
+from liftbridge.net.nats.connection import MAX_PENDING, NatsConnection
 
 # A read with at least this many messages is part of a flood.
 FLOOD_MESSAGES = 256

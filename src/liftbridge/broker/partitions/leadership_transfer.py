@@ -22,7 +22,7 @@ Invariants:
 - A broker transfers one batch at a time. Two transfers of the same partition would interfere: the end of the
   first would resume appends, and the second would leave uncommitted messages behind.
 
-Tests: tests/clustering/test_leadership_transfer.py.
+Tests: tests/system/clustering/test_leadership_transfer.py.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.replication.held_messages import HeldMessages
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
-from liftbridge.metadata import operations
-from liftbridge.metadata.brokers import BrokerState
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.handovers import successors
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.metadata.operation_format import OperationError, decode_message
-from liftbridge.metadata.replica_operations import ChangeLeaders, LeaderChange
-from liftbridge.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.core.metadata import operations
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.handovers import successors
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import OperationError, decode_message
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
 
 MOVE = "handover.move"
 HOLD = "handover.hold"

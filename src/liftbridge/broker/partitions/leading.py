@@ -1,8 +1,8 @@
 """The role of the leader of a partition: begins and ends a leadership, and handles its failures.
 
-Messages do not pass this module. `PartitionSink` (`native/wire_partition.pxi`) takes them from NATS or from
+Messages do not pass this module. `PartitionSink` (`native/wire/partition.pxi`) takes them from NATS or from
 publish calls (`direct_paths.py`), refuses some, adds the others to a batch, and encodes their acks with the
-offsets that they will have. `Committer` (`native/wire_commit.pxi`) appends the batch after each read. When
+offsets that they will have. `Committer` (`native/wire/commit.pxi`) appends the batch after each read. When
 the flusher and the followers have reported it, the committer lets subscribers read and releases the acks.
 Each
 leadership has a new sink: what a leader has to know about earlier messages must be in the log.
@@ -13,7 +13,7 @@ goes offline.
 
 Invariant: a leadership that has ended stores nothing and sends no positive acks.
 
-Tests: tests/server/test_server_publish.py.
+Tests: tests/system/server/test_server_publish.py.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from liftbridge._wire import Committer, NatsParser, PartitionSink, ProtocolError
 from liftbridge.broker.datadir.free_space import write_trial
 from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem
 from liftbridge.broker.partitions.mirror_progress import MirrorProgress
@@ -33,8 +32,9 @@ from liftbridge.broker.partitions.reception import Reception
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import Role
 from liftbridge.broker.replication.followers import Followers
+from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.log import BatchBuilder
-from liftbridge.metadata.model import Partition as PartitionModel
+from liftbridge.native._wire import Committer, NatsParser, PartitionSink, ProtocolError
 
 # How reasons end: clients publish again after the first, and report an unknown outcome after the second.
 PUBLISH_AGAIN = "; publish again"

@@ -11,7 +11,7 @@ Invariants:
 - However the task ends, the log is closed by then, and no thread uses the directory.
 - Messages that were held for a leader are stored by it, or passed on to the next one.
 
-Tests: tests/broker/test_partition_health.py, tests/clustering/test_deposed_leader.py.
+Tests: tests/broker/test_partition_health.py, tests/system/clustering/test_deposed_leader.py.
 """
 
 from __future__ import annotations

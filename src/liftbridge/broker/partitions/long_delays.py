@@ -4,7 +4,7 @@ The server that receives a publish refuses such a job, so the client gets the er
 ack. Messages of NATS publishers are stored in any case, and retention can be shortened later. Both are
 reported as problems of the server. Restores and mirrors append without these checks.
 
-Tests: tests/server/test_server_queue_health.py.
+Tests: tests/system/server/test_server_queue_health.py.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ import shlex
 import time
 from collections.abc import Iterable, Iterator, Mapping
 
-from liftbridge._wire import delay_refusal
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.parts import ServerProblem
-from liftbridge.metadata.errors import invalid
+from liftbridge.native._wire import delay_refusal
 from liftbridge.proto import api_pb2
-from liftbridge.quantities import SECOND
+from liftbridge.protocol.metadata_errors import invalid
+from liftbridge.util.quantities import SECOND
 
 DELAY_BEYOND_RETENTION = "delay_beyond_retention"
 

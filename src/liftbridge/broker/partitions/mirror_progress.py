@@ -2,7 +2,7 @@
 
 Invariant: the lag is unknown while nothing is copied. An old lag of 0 would hide that.
 
-Tests: tests/server/test_server_mirrors.py.
+Tests: tests/system/server/test_server_mirrors.py.
 """
 
 from __future__ import annotations

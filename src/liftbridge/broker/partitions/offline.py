@@ -2,8 +2,6 @@
 
 Its task opens the log again until that succeeds (`lifecycle.py`). Meanwhile, publishers get negative
 acks. Otherwise they would wait for acks in vain.
-
-Tests: tests/broker/test_partition_health.py.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 An orderly stop closes the partitions. On return, their messages are on disk, and NATS has their acks and
 copies.
 
-Tests: tests/server/test_server_streams.py, tests/clustering/test_lost_data.py.
+Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_lost_data.py.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.parts import Part, Parts, ServerProblem
 from liftbridge.broker.replication.part import Replication
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.exposition import Families, Kind
 from liftbridge.log import Throttle
 from liftbridge.log.flusher import LATENCY_BOUNDS
+from liftbridge.util.prometheus import Families, Kind
 
 # The time limit of a stop for acks and copies to NATS.
 LAST_ACKS_SECONDS = 2.0

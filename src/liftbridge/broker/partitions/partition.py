@@ -22,8 +22,6 @@ Invariants:
 - When `apply_metadata` returns, a deposed leader stores nothing and acks nothing. It refuses the messages
   that wait for an ack, and holds new ones for the next leader (`held_messages.py`).
 - Only `transition` changes the state and the role. It wakes the tasks that wait for the partition.
-
-Tests: tests/broker/test_partition_health.py.
 """
 
 from __future__ import annotations
@@ -34,7 +32,6 @@ from pathlib import Path
 
 import trio
 
-from liftbridge._wire import Counts, message_prefix
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem, metadata_problem
@@ -48,10 +45,11 @@ from liftbridge.broker.partitions.role import Role, role_changes
 from liftbridge.broker.partitions.state import ENDED, Event, State, after
 from liftbridge.broker.replication.fetcher import Fetcher
 from liftbridge.broker.replication.replica import key_of
+from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import Stream
 from liftbridge.log import LogError
-from liftbridge.metadata.comparison import Position
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import Stream
+from liftbridge.native._wire import Counts, message_prefix
 
 __all__ = ["LOST", "Partition", "State"]
 

@@ -9,7 +9,7 @@ Invariants:
 - Each operation names its partitions, so that applying it does not depend on the settings of the stream.
 - When a publisher learns that a partition is ready, it can publish at once.
 
-Tests: tests/server/test_server_pause.py, tests/server/test_server_readonly.py.
+Tests: tests/system/server/test_server_pause.py, tests/system/server/test_server_readonly.py.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from liftbridge.broker.partitions.leading import PUBLISH_AGAIN
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.readiness import Readiness
 from liftbridge.broker.partitions.streams import Streams
-from liftbridge.metadata.errors import MetadataCode, MetadataError
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.operations import PauseStream, ResumeStream, SetStreamReadonly
-from liftbridge.metadata.pausing import chosen_partitions
-from liftbridge.metadata.state import ClusterState
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.operations import PauseStream, ResumeStream, SetStreamReadonly
+from liftbridge.core.metadata.pausing import chosen_partitions
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 # How long PauseStream waits until partitions have released their resources. They continue to do so
 # afterwards.

@@ -1,6 +1,6 @@
 """The private subjects of streams with the setting `nats-plain`.
 
-NATS subscribers get an ordinary message from such a stream (`native/wire_plain.pxi`). That message has no
+NATS subscribers get an ordinary message from such a stream (`native/wire/plain.pxi`). That message has no
 key and no ack inbox, and does not name its partition. So its envelope travels separately, on
 `<namespace>.partition.<UUID of the stream>.<partition>.<subject>`, and the leader stores it with `<subject>`.
 
@@ -8,13 +8,13 @@ Invariant: no server publishes to a private subject before its leader has subscr
 of an edit at different times. Leaders subscribe as soon as the stream has any value for the setting. An edit
 therefore stores "off" before the first "on", and never removes the value (`broker/api/stream_admin.py`).
 
-Tests: tests/server/test_server_nats_neighbour.py.
+Tests: tests/system/server/test_server_nats_neighbour.py.
 """
 
 from __future__ import annotations
 
-from liftbridge._wire import PlainRoute
-from liftbridge.metadata.model import Stream
+from liftbridge.core.metadata.model import Stream
+from liftbridge.native._wire import PlainRoute
 
 
 def plain_route(namespace: str, stream: Stream) -> PlainRoute | None:

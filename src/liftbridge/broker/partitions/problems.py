@@ -5,8 +5,6 @@ at most one problem at a time. NATS and a full disk affect all partitions, so th
 not stored here. The problem of an unusable log belongs to the role `OfflineRole` (`offline.py`).
 
 Invariant: a problem keeps the time at which it began, even if its description changes.
-
-Tests: tests/broker/test_partition_health.py.
 """
 
 from __future__ import annotations

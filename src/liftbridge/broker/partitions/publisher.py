@@ -9,7 +9,7 @@ Invariants:
 - The inbox of a call is active before the first message is sent.
 - When a call has ended, its slot is free. Late acks for it are dropped and counted.
 
-Tests: tests/server/test_server_publish.py.
+Tests: tests/system/server/test_server_publish.py.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from typing import Any, TypeVar
 
 import trio
 
-from liftbridge._wire import (
+from liftbridge.broker.partitions.copies import Copies
+from liftbridge.broker.partitions.direct_paths import DirectPaths
+from liftbridge.core.metadata.validation import shown
+from liftbridge.native._wire import (
     AckRouter,
     PublishCall,
     RouteTable,
     encode_publish_envelope,
 )
-from liftbridge.broker.partitions.copies import Copies
-from liftbridge.broker.partitions.direct_paths import DirectPaths
-from liftbridge.metadata.validation import shown
-from liftbridge.nats.connection import NatsConnection
-from liftbridge.nats.connection import NatsUnavailableError as NatsUnavailableError
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailableError
+from liftbridge.net.sockets import Turn
 from liftbridge.proto import api_pb2
-from liftbridge.sockets import Turn
 
 # Clients recognize an unknown outcome by the end of these texts.
 MAYBE_STORED = "the message may have been stored or not"

@@ -5,7 +5,7 @@ published before the leader subscribes at NATS are lost. So the client gets its 
 subscribed, or have failed. Leaders on other servers are asked once, and answer when they are ready. The
 caller sets the time limit.
 
-Tests: tests/server/test_server_streams.py, tests/clustering/test_cluster.py.
+Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_cluster.py.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.replication.replica import AskBroker
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.proto import internal_pb2
 
 READY = "partitions.settled"

@@ -11,7 +11,7 @@ Invariants:
 - A change subscribes first and unsubscribes then. So a message that matches before and after it arrives once.
 - What NATS has sent for a removed subject still reaches the sink.
 
-Tests: tests/server/test_server_subjects.py, tests/clustering/test_several_subjects.py.
+Tests: tests/system/server/test_server_subjects.py, tests/system/clustering/test_several_subjects.py.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from functools import partial
 
 import trio
 
-from liftbridge._wire import PartitionSink
-from liftbridge.nats.connection import NatsConnection
+from liftbridge.native._wire import PartitionSink
+from liftbridge.net.nats.connection import NatsConnection
 
 OnChange = Callable[[Mapping[str, str]], None]
 

@@ -7,7 +7,7 @@ back, which passes the calls on to the role.
 Invariant: `high_watermark` < `log.next_offset`. Under the sync policy `always`, also `high_watermark` <
 `log.synced_offset`.
 
-Tests: tests/server/test_server_publish.py.
+Tests: tests/system/server/test_server_publish.py.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge._wire import AckRouter, Counts, PartitionSink, ReplicaProgress, copy_mark
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Cause, Problem, log_problem
@@ -38,11 +37,12 @@ from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.held_messages import HeldMessages
 from liftbridge.broker.replication.repairer import Repairer
 from liftbridge.broker.replication.replicator import Replicator
+from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import Stream
 from liftbridge.log import BatchBuilder, Flusher, Keyring, Log, LogClosedError, LogError
-from liftbridge.metadata.comparison import Position
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import Stream
-from liftbridge.nats.connection import NatsConnection
+from liftbridge.native._wire import AckRouter, Counts, PartitionSink, ReplicaProgress, copy_mark
+from liftbridge.net.nats.connection import NatsConnection
 
 
 class Services(NamedTuple):
@@ -74,7 +74,7 @@ class Services(NamedTuple):
 
 
 class ReplicaLog(ReplicaProgress):
-    """The log of one replica. What each batch updates is in the base class (`native/wire_progress.pxi`).
+    """The log of one replica. What each batch updates is in the base class (`native/wire/progress.pxi`).
 
     Arguments:
         take_offline: is called when the log is unusable.

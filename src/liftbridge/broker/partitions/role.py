@@ -16,8 +16,6 @@ Invariants:
 - A partition has one role at a time, and only `Partition.transition` replaces it. What the last one owned
   ends with it, and its tasks are cancelled.
 - A role that has ended stores nothing. The next one uses the log after these tasks have ended.
-
-Tests: tests/broker/test_partition_health.py.
 """
 
 from __future__ import annotations

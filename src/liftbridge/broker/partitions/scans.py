@@ -11,7 +11,7 @@ Invariants:
 - A report follows all messages up to its offset.
 - What is left out is reported after `REPORT_SECONDS` or `REPORT_OFFSETS`, before a gap, and before the end.
 
-Tests: tests/server/test_server_filters.py.
+Tests: tests/system/server/test_server_filters.py.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from collections.abc import Callable
 import trio
 
 from liftbridge._log import RecordFilter
-from liftbridge._wire import TrafficMeter
 from liftbridge.broker.partitions.frame_cache import Read
-from liftbridge.client.filters import CONFIRMED, Filter
-from liftbridge.grpc_messages import EMPTY_MESSAGE, message_frame
+from liftbridge.client._subscribe.filters import CONFIRMED, Filter
 from liftbridge.log import LogOptions
 from liftbridge.log.search import Search
+from liftbridge.native._wire import TrafficMeter
+from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.rpc import StatusCode, rpc_error
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 
 REPORT_SECONDS = 1.0
 REPORT_OFFSETS = 65_536

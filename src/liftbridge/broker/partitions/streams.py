@@ -22,7 +22,7 @@ Invariants:
 - A replica that leads learns of each change in the call that applies it, so it is fenced without delay.
 - All partitions are closed before `run` ends.
 
-Tests: tests/server/test_server_streams.py, tests/clustering/test_cluster.py.
+Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_cluster.py.
 """
 
 from __future__ import annotations
@@ -39,7 +39,6 @@ from pathlib import Path
 
 import trio
 
-from liftbridge._wire import AckRouter, Counts, RouteTable, StreamRoute
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.datadir.free_space import DiskSpace
@@ -59,18 +58,19 @@ from liftbridge.broker.replication.held_messages import HeldMessages
 from liftbridge.broker.replication.repairer import Repairer
 from liftbridge.broker.replication.replicator import Replicator
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
+from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBroker
+from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.features import replicates_paused
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.operations import DeleteStream, Operation
+from liftbridge.core.metadata.replicas import Changed
+from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.log import Flusher
 from liftbridge.log.open_files import open_files
-from liftbridge.metadata.broker_operations import BrokerOperation, RegisterBroker
-from liftbridge.metadata.comparison import Position
-from liftbridge.metadata.features import replicates_paused
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import PartitionKey, Stream
-from liftbridge.metadata.operations import DeleteStream, Operation
-from liftbridge.metadata.replicas import Changed
-from liftbridge.metadata.state import ClusterState, Outcome
-from liftbridge.metadata.validation import RESERVED_NAMES
-from liftbridge.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.native._wire import AckRouter, Counts, RouteTable, StreamRoute
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 
 # The share of open files that logs may use. The rest is for connections and for reads of old segments.
 SHARE_OF_FILES = 0.5

@@ -17,7 +17,7 @@ is valid.
 If another server leads, the status depends on the handshake. Before it, the call is forwarded, or refused
 with FAILED_PRECONDITION. After it, clients take that for "paused", and subscribe again after UNAVAILABLE.
 
-Tests: tests/server/test_server_subscribe.py.
+Tests: tests/system/server/test_server_subscribe.py.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.partitions.frame_cache import FrameCache, Read
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.scans import Scan, scan_of
-from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
+from liftbridge.net.rpc import Frames, Outlet, RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.reasons import Reason
-from liftbridge.rpc import Frames, Outlet, RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
+from liftbridge.protocol.reasons import Reason
 
 # Metadata of a call whose client wants to know of messages that it has missed.
 GAPS = "liftbridge-gaps"

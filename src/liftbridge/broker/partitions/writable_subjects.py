@@ -6,14 +6,14 @@ stream records, too: publishers would take them for the answer, and send again w
 
 Whoever publishes to a stream by its name does not depend on this: servers refuse that before they send it.
 
-Tests: tests/server/test_server_readonly.py.
+Tests: tests/system/server/test_server_readonly.py.
 """
 
 from __future__ import annotations
 
-from liftbridge.metadata.recorded_subjects import RecordedSubjects
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import RESERVED_NAMES
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import RESERVED_NAMES
 
 
 class WritableSubjects:

@@ -2,8 +2,8 @@
 
 They use an internal gRPC service on the port of the API, with long calls in which both sides send bytes.
 There are two kinds of links. Control links carry Raft messages, and requests with their answers
-(`control.py`, `priority_queues.py`). Data links carry replication (`data.py`, `replication/codec.py`). Each
-link starts with a handshake that authenticates both sides (`handshake.py`).
+(`control.py`, `priority_queues.py`). Data links carry replication (`data.py`, `core/replication/codec.py`).
+Each link starts with a handshake that authenticates both sides (`handshake.py`).
 
 `peers.py` opens and accepts links, and `registry.py` lists the open ones. `call_pipe.py` gives both ends of
 a call the same interface, and `link_connection.py` makes the connections of this server. `link_limits.py` has

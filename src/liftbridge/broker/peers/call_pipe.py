@@ -2,8 +2,6 @@
 
 Both ends send and receive complete gRPC messages with length prefixes. Any end of the call raises LinkError
 with the known reason.
-
-Tests: tests/broker/peers/test_peers_control.py, tests/broker/peers/test_peers_data.py.
 """
 
 from __future__ import annotations
@@ -14,12 +12,12 @@ from typing import Protocol, TypeAlias
 
 import trio
 
-from liftbridge.client.connection import Call, Connection
+from liftbridge.client._connections.connection import Call, Connection
 from liftbridge.client.errors import RpcError, StatusCode, TlsError
 from liftbridge.client.options import Options
-from liftbridge.grpc_messages import message_frame
-from liftbridge.rpc import RawCall, RpcFailedError
-from liftbridge.sockets import Turn
+from liftbridge.net.rpc import RawCall, RpcFailedError
+from liftbridge.net.sockets import Turn
+from liftbridge.protocol.grpc_messages import message_frame
 
 from . import link_limits
 from .link_connection import connect

@@ -15,8 +15,8 @@ from typing import TypeAlias
 import trio
 
 from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
-from liftbridge.grpc_messages import EMPTY_MESSAGE
-from liftbridge.raft import Append, CodecError, Message, SnapshotChunk, decode_message, encode_message
+from liftbridge.core.raft import Append, CodecError, Message, SnapshotChunk, decode_message, encode_message
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
 
 from . import link_limits
 from .call_pipe import HandshakeMessages

@@ -1,10 +1,10 @@
 """A data link connects a broker that has followers with the broker of their leaders. Fetch positions go one
 way, batches the other.
 
-The follower grants credit, and the leader sends only as much as it has credit for (`replication/credit.py`).
-The reading tasks at both ends therefore never wait for the partitions. The follower holds at most its granted
-credit and one more batch, and the leader at most one position of each partition. Heartbeats are therefore not
-delayed by a slow disk.
+The follower grants credit, and the leader sends only as much as it has credit for
+(`core/replication/credit.py`). The reading tasks at both ends therefore never wait for the partitions. The
+follower holds at most its granted credit and one more batch, and the leader at most one position of each
+partition. Heartbeats are therefore not delayed by a slow disk.
 
 `data_link.py` has the code that both ends share. It handles small reads without waking a task.
 
@@ -23,12 +23,12 @@ from itertools import islice
 import trio
 
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
-from liftbridge.grpc_messages import EMPTY_MESSAGE, PREFIX, message_frame, message_prefix
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.replication import credit
-from liftbridge.replication.codec import MAX_ALIASES, CodecError, FollowerCodec, LeaderCodec
-from liftbridge.replication.messages import NEVER, Answer, Data, FetchPosition, ToFollower
-from liftbridge.sockets import Turn
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.replication import credit
+from liftbridge.core.replication.codec import MAX_ALIASES, CodecError, FollowerCodec, LeaderCodec
+from liftbridge.core.replication.messages import NEVER, Answer, Data, FetchPosition, ToFollower
+from liftbridge.net.sockets import Turn
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, message_frame, message_prefix
 
 from . import link_limits
 from .call_pipe import HandshakeMessages

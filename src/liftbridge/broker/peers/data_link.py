@@ -1,14 +1,13 @@
 """What both ends of a data link do alike: a little in turns, and much in tasks.
 
-What has been read is decoded, handled and answered in the turn that has read it (docs/fast-path.md), so that
-a single message wakes no task. For this, the user of the link sets `on_received`. Tasks take over when there
-is much, when an earlier part still waits for `receive`, or when there is no room to send.
+What has been read is decoded, handled and answered in the turn that has read it
+(docs/internals/fast-path.md), so that a single message wakes no task. For this, the user of the link sets
+`on_received`. Tasks take over when there is much, when an earlier part still waits for `receive`, or when
+there is no room to send.
 
 Invariants:
 - What comes is handled in its order, by one of them at a time.
 - In a turn, nothing is sent while a task is sending.
-
-Tests: tests/broker/peers/test_peers_data.py.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from typing import Generic, TypeVar
 import trio
 
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
-from liftbridge.sockets import Turn
+from liftbridge.net.sockets import Turn
 
 from . import link_limits
 from .call_pipe import HandshakeMessages

@@ -5,8 +5,6 @@ server sends at least one message every `HEARTBEAT_SECONDS`, so a working link i
 
 Invariant: however a link is lost, `run` returns once, and `lost` has the reason. Only errors of the `work` on
 the link are passed on.
-
-Tests: tests/broker/peers/test_peers_control.py, tests/broker/peers/test_peers_data.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The connection that this server opens to another: the HTTP/2 of the client on a `SocketConnection`.
-
-Tests: tests/broker/peers/test_peers_data.py, tests/broker/peers/test_peers_tls.py.
-"""
+"""The connection that this server opens to another: the HTTP/2 of the client on a `SocketConnection`."""
 
 from __future__ import annotations
 
@@ -11,11 +8,11 @@ from contextlib import ExitStack
 
 import trio
 
-from liftbridge.client.connection import Connection, scheme_of
+from liftbridge.client._connections.connection import Connection, scheme_of
+from liftbridge.client._connections.socket_errors import is_tls, words
 from liftbridge.client.errors import StatusCode, TlsError, UnavailableError
 from liftbridge.client.options import Options
-from liftbridge.client.socket_errors import is_tls, words
-from liftbridge.sockets import SocketConnection, Turn
+from liftbridge.net.sockets import SocketConnection, Turn
 
 
 class _Transport:

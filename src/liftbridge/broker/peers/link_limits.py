@@ -1,8 +1,6 @@
 """The limits and timeouts of links between brokers.
 
-All times are in seconds and all sizes in bytes. docs/replication.md explains them.
-
-Tests: tests/broker/peers/test_peers_control.py, tests/broker/peers/test_peers_data.py.
+All times are in seconds and all sizes in bytes. docs/internals/replication.md explains them.
 """
 
 from __future__ import annotations

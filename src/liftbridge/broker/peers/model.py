@@ -1,7 +1,4 @@
-"""The types and protocols of `broker.peers` that other packages use.
-
-Tests: tests/broker/peers/test_peers_handshake.py.
-"""
+"""The types and protocols of `broker.peers` that other packages use."""
 
 from __future__ import annotations
 

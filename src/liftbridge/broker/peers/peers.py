@@ -7,8 +7,6 @@ broker.
 `run` has a task for each server that it connects to, and `follow` is one task. Links that others open run in
 the tasks of their gRPC calls. After a loss, a link is opened again with growing pauses, and at once when the
 address has changed.
-
-Tests: tests/broker/peers/test_peers_control.py, tests/broker/peers/test_peers_data.py.
 """
 
 from __future__ import annotations
@@ -26,9 +24,9 @@ import trio
 from liftbridge.broker.datadir.revision import Revisions
 from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.raft import Message
-from liftbridge.rpc import RawCall, RawService, StatusCode, rpc_error
-from liftbridge.sockets import Turn
+from liftbridge.core.raft import Message
+from liftbridge.net.rpc import RawCall, RawService, StatusCode, rpc_error
+from liftbridge.net.sockets import Turn
 
 from . import link_limits
 from .call_pipe import SERVICE, AcceptedCall, DialedCall, HandshakeMessages, dial

@@ -16,7 +16,7 @@ from enum import IntEnum
 
 import trio
 
-from liftbridge.grpc_messages import PREFIX_SIZE, message_prefix
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
 from . import link_limits
 from .model import LinkError

@@ -5,8 +5,6 @@ Invariants:
   with the id of another linked process is a duplicate and is refused. After a restart, the links of the old
   process end within `Timeouts.link_silence`, and then the new one is accepted.
 - The number of links is limited, in total and for each server.
-
-Tests: tests/broker/peers/test_peers_handshake.py.
 """
 
 from __future__ import annotations

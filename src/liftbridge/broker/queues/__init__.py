@@ -1,4 +1,4 @@
-"""Work queues in the server: connects `liftbridge.queues` with logs, workers and other servers.
+"""Work queues in the server: connects `liftbridge.core.queues` with logs, workers and other servers.
 
 `queues.py` has the queues that this server leads, each a `RunningQueue` (`running.py`) with its calls
 (`calls.py`). Their state goes to the leader of the cursors (`store.py`). The letters of their dead jobs

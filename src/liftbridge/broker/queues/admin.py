@@ -2,7 +2,7 @@
 
 A queue exists as soon as one of its partitions has a state. In the others, all messages are waiting.
 
-Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.py.
+Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from liftbridge.broker.queues.description import describe, open_jobs
 from liftbridge.broker.queues.leaders import Answer
 from liftbridge.broker.queues.queues import Queues, fence_of
 from liftbridge.broker.queues.running import RunningQueue, now
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.features import check_support
-from liftbridge.metadata.pausing import chosen_partitions
-from liftbridge.metadata.validation import shown
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.core.metadata.features import check_support
+from liftbridge.core.metadata.pausing import chosen_partitions
+from liftbridge.core.metadata.validation import shown
+from liftbridge.core.queues import commands
+from liftbridge.core.queues.state import QueueState
+from liftbridge.core.queues.stored import FORMAT_LEVEL, HEAD, decode
+from liftbridge.core.queues.table import Request
+from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
+from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.proto.queue_state_pb2 import Changed, Name, PartitionRequest
-from liftbridge.queues import commands
-from liftbridge.queues.state import QueueState
-from liftbridge.queues.stored import FORMAT_LEVEL, HEAD, decode
-from liftbridge.queues.table import Request
-from liftbridge.rpc import RpcFailedError, Status, StatusCode, rpc_error
-from liftbridge.rpc.errors import status_of
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 DESCRIBE, CHANGE = "queues.describe", "queues.change"
 DESCRIBE_SECONDS = 3.0

@@ -6,7 +6,7 @@ call send it. Meanwhile the worker gets no more jobs, and other news wait in its
 Jobs never wait for a read quota, because their leases run. A worker that has used up its quota gets no more
 jobs for a while instead, and other news as usual.
 
-Tests: tests/server/test_server_queues.py.
+Tests: tests/system/server/test_server_queues.py.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from collections.abc import Callable, Sequence
 
 from liftbridge.broker.partitions.publisher import Signal
 from liftbridge.broker.quotas.reading import PacedReader
-from liftbridge.grpc_messages import message_frame
+from liftbridge.core.queues.state import Call
+from liftbridge.net.rpc import Frames, Request, RpcFailedError
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.queues.state import Call
-from liftbridge.rpc import Frames, Request, RpcFailedError
+from liftbridge.protocol.grpc_messages import message_frame
 
 
 class Sender:

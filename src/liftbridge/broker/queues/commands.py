@@ -1,8 +1,9 @@
-"""Retries or drops a single job of a running queue, and moves the queue: the I/O for `queues/commands.py`.
+"""Retries or drops a single job of a running queue, and moves the queue: the I/O for
+`core/queues/commands.py`.
 
 Each function returns when its change is stored, and raises RpcFailedError and MetadataError.
 
-Tests: tests/server/test_server_queue_commands.py.
+Tests: tests/system/server/test_server_queue_commands.py.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ import trio
 
 from liftbridge.broker.queues.description import count_unread
 from liftbridge.broker.queues.running import RunningQueue, now, read_jobs
+from liftbridge.core.queues import commands
 from liftbridge.log import LogError
+from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.quantities import INT64_MAX
-from liftbridge.queues import commands
-from liftbridge.rpc import StatusCode, rpc_error
+from liftbridge.util.quantities import INT64_MAX
 
 
 async def change_job(queue: RunningQueue, offset: int, *, retry: bool) -> pb.JobState:

@@ -1,13 +1,13 @@
 """The dead jobs of a running queue: stores their letters, and retries or drops them.
 
 A dead job has no state of its own. It is a letter of the queue in a range of the dead-letter stream
-(`Letters` in `queues/state.py`).
+(`Letters` in `core/queues/state.py`).
 
 Invariants:
 - The lock is held while letters are stored, and while jobs are changed that were found by their letters.
 - A letter never replaces a message that was erased.
 
-Tests: tests/server/test_server_queues.py, tests/server/test_server_queue_commands.py.
+Tests: tests/system/server/test_server_queues.py, tests/system/server/test_server_queue_commands.py.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ import trio
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.partitions.publisher import Signal
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetters, job_of, letter_of, queue_id
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.validation import shown
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.core.metadata.validation import shown
+from liftbridge.core.queues.core import NEAR
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.core import NEAR
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
-from liftbridge.rpc.errors import status_of
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 if TYPE_CHECKING:
     from liftbridge.broker.queues.running import RunningQueue

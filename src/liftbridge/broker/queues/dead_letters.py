@@ -7,7 +7,7 @@ but it does not inherit a default retention that would remove letters before the
 A leader of a queue can die between storing a letter and noting that. So each dying job has an offset from
 which its letter may exist, and the leader of the dead-letter stream looks there before it appends.
 
-Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.py.
+Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import Leaders, append, committed, scan
+from liftbridge.core.metadata.model import Stream, StreamSettings, is_unfinished
+from liftbridge.core.metadata.operations import CreateStream
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.stream_operations import EditStream
+from liftbridge.core.metadata.validation import dead_letter_namespace, dead_letter_subject
+from liftbridge.core.queues.state import Letters
 from liftbridge.log import BatchBuilder
-from liftbridge.metadata.model import Stream, StreamSettings, is_unfinished
-from liftbridge.metadata.operations import CreateStream
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.stream_operations import EditStream
-from liftbridge.metadata.validation import dead_letter_namespace, dead_letter_subject
-from liftbridge.metadata.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
+from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.state import Letters
-from liftbridge.rpc import StatusCode, rpc_error
+from liftbridge.util.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 LETTERS = "queues.letters"
 # The size of the letters in a request or an answer. One letter may be larger.

@@ -1,6 +1,6 @@
 """Counts the jobs of a queue in one partition, for operators and metrics.
 
-Tests: tests/server/test_server_queues.py.
+Tests: tests/system/server/test_server_queues.py.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import trio
 
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import scan
-from liftbridge.exposition import Families
+from liftbridge.core.queues.delays import SECOND
+from liftbridge.core.queues.state import MILLISECOND, QueueState
 from liftbridge.log.counting import count_messages
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.queues.delays import SECOND
-from liftbridge.queues.state import MILLISECOND, QueueState
+from liftbridge.util.prometheus import Families
 
 OPEN_JOBS_SHOWN = 20
 

@@ -1,6 +1,6 @@
 """The problems of queues and delayed jobs, for the health report and the metrics of the server.
 
-Tests: tests/server/test_server_queue_health.py.
+Tests: tests/system/server/test_server_queue_health.py.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.parts import ServerProblem
 from liftbridge.broker.queues.description import longest_delay
 from liftbridge.broker.queues.running import RunningQueue
-from liftbridge.exposition import Families
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.util.prometheus import Families
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 BLOCKED, LOST = "queue_blocked", "jobs_lost"
 # Of each cause. The metrics count all.

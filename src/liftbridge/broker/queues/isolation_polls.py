@@ -1,6 +1,6 @@
 """Carries the polls with which the leader of one partition isolates a worker in all others.
 
-`queues/isolation.py` has the rules. A poll goes to each server once, for all partitions that it leads.
+`core/queues/isolation.py` has the rules. A poll goes to each server once, for all partitions that it leads.
 
 Tests: tests/client/test_client_queue_isolation.py.
 """
@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from liftbridge.broker.queues.leaders import Leaders
-from liftbridge.metadata.errors import MetadataError
+from liftbridge.core.queues.stored import FORMAT_LEVEL
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.stored import FORMAT_LEVEL
-from liftbridge.rpc import RpcFailedError
+from liftbridge.protocol.metadata_errors import MetadataError
 
 ISOLATE = "queues.isolate"
 POLL_TIMEOUT = 1.0

@@ -3,7 +3,7 @@
 Queues store their state and their dead letters without NATS. The leader of the target decides and appends in
 one step. So a late or repeated request cannot overtake a newer one, and no other stream records it.
 
-Tests: tests/clustering/test_queue_cluster.py.
+Tests: tests/system/clustering/test_queue_cluster.py.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
 from liftbridge.broker.parts import Parts
+from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.operation_format import decode_message
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc.errors import Reason, reason_of, status_of
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
-from liftbridge.rpc.errors import Reason, reason_of, status_of
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # How long a request looks for a leader. An election takes a few seconds.
 ASK_SECONDS = 10.0

@@ -3,7 +3,7 @@
 A load can take longer than its caller waits. If it ended with that caller, each attempt would begin again,
 and none would finish.
 
-Tests: tests/server/test_server_queues.py.
+Tests: tests/system/server/test_server_queues.py.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.rpc import StatusCode, rpc_error
+from liftbridge.net.rpc import StatusCode, rpc_error
 
 
 @dataclass

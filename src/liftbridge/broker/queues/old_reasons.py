@@ -6,18 +6,18 @@ loads the state, and checks them against the erasures then and after each furthe
 
 Invariant: a record that is the current value of its key is never erased.
 
-Tests: tests/clustering/test_queue_cluster.py.
+Tests: tests/system/clustering/test_queue_cluster.py.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 
-from liftbridge.metadata.state import ClusterState
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.queues.stored import PAGE, UNKNOWN_REASON
+from liftbridge.core.queues.table import QueueTable, split_key
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.stored import PAGE, UNKNOWN_REASON
-from liftbridge.queues.table import QueueTable, split_key
 
 
 class OldReasons:

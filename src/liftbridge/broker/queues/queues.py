@@ -4,7 +4,7 @@ A queue is loaded by its first call, and stays until the leadership ends. The se
 that nobody calls, because a queue without workers is the one that needs an alert. That resumes no paused
 partition.
 
-Tests: tests/server/test_server_queues.py.
+Tests: tests/system/server/test_server_queues.py.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from liftbridge.broker.queues.loading import Loads
 from liftbridge.broker.queues.running import RunningQueue, Services, now
 from liftbridge.broker.queues.store import Erase, QueueStore
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.exposition import Families
-from liftbridge.metadata.brokers import BrokerState
-from liftbridge.metadata.errors import MetadataError, invalid
-from liftbridge.metadata.features import QUEUES_LEVEL
-from liftbridge.metadata.model import is_unfinished
-from liftbridge.metadata.operations import DeleteStream
-from liftbridge.metadata.stream_operations import EraseMessages
-from liftbridge.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
-from liftbridge.metadata.words import DEAD_LETTER_SUFFIX
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import QUEUES_LEVEL
+from liftbridge.core.metadata.model import is_unfinished
+from liftbridge.core.metadata.operations import DeleteStream
+from liftbridge.core.metadata.stream_operations import EraseMessages
+from liftbridge.core.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
+from liftbridge.core.queues.core import Queue
+from liftbridge.core.queues.delays import SECOND
+from liftbridge.core.queues.state import QueueState
+from liftbridge.core.queues.stored import HEAD, decode
+from liftbridge.core.queues.table import MAX_GROUPS, Answer, Request
+from liftbridge.core.queues.transfer import is_copy
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.core import Queue
-from liftbridge.queues.delays import SECOND
-from liftbridge.queues.state import QueueState
-from liftbridge.queues.stored import HEAD, decode
-from liftbridge.queues.table import MAX_GROUPS, Answer, Request
-from liftbridge.queues.transfer import is_copy
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.util.prometheus import Families
+from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 REFRESH_SECONDS = 10.0
 # How long a server that stops waits for the last writes.

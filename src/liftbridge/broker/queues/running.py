@@ -1,4 +1,4 @@
-"""A queue in a partition that this server leads: does the I/O for its `Queue` (`queues/core.py`).
+"""A queue in a partition that this server leads: does the I/O for its `Queue` (`core/queues/core.py`).
 
 Commits and requests of workers call `step`, which reads and sends new jobs in the same turn. Tasks do what
 has to wait: reads from the disk, writes of the state, dead letters, polls of other partitions, and time.
@@ -10,7 +10,7 @@ Invariants:
 - Only committed messages become jobs.
 - Nothing is sent after the end.
 
-Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.py.
+Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge._wire import jobs_in
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition, State
@@ -37,19 +36,20 @@ from liftbridge.broker.queues.dead_letters import DeadLetters
 from liftbridge.broker.queues.isolation_polls import IsolationPolls
 from liftbridge.broker.queues.leaders import deposed
 from liftbridge.broker.queues.store import QueueStore
-from liftbridge.grpc_messages import message_frame
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import shown
+from liftbridge.core.queues.core import MAX_DELAYED, Queue
+from liftbridge.core.queues.delays import SECOND, due_time
+from liftbridge.core.queues.jobs import NO_LETTER, between
+from liftbridge.core.queues.state import Call, Time
+from liftbridge.core.queues.stored import FORMAT_LEVEL
+from liftbridge.core.queues.table import Answer, Request
 from liftbridge.log import LogError
-from liftbridge.metadata.state import ClusterState
-from liftbridge.metadata.validation import shown
+from liftbridge.native._wire import jobs_in
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.core import MAX_DELAYED, Queue
-from liftbridge.queues.delays import SECOND, due_time
-from liftbridge.queues.jobs import NO_LETTER, between
-from liftbridge.queues.state import Call, Time
-from liftbridge.queues.stored import FORMAT_LEVEL
-from liftbridge.queues.table import Answer, Request
-from liftbridge.reasons import Reason
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.reasons import Reason
 
 TICK_SECONDS = 0.25
 # Changes that nobody waits for, such as starts and unhurried results, are stored so much later.

@@ -1,10 +1,10 @@
 """Keeps the state of queues in the stream `__cursors`.
 
 The name of a stream selects the partition for all its queues. The leader of that partition reads their
-records once for each leadership, and from then on writes all of them itself (`queues/table.py`). The records
-have a subject on which `__cursors` does not listen, so nobody can publish them.
+records once for each leadership, and from then on writes all of them itself (`core/queues/table.py`). The
+records have a subject on which `__cursors` does not listen, so nobody can publish them.
 
-Tests: tests/server/test_server_queues.py, tests/clustering/test_queue_cluster.py.
+Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import ASK_SECONDS, Leaders, append, committed, scan
 from liftbridge.broker.queues.loading import Loads
 from liftbridge.broker.queues.old_reasons import OldReasons
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.core.queues.table import Answer, QueueTable, Record, Request
 from liftbridge.log import BatchBuilder
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import Stream
-from liftbridge.metadata.validation import CURSORS_STREAM
+from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.queues.table import Answer, QueueTable, Record, Request
-from liftbridge.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.metadata_errors import MetadataError
 
 STORE = "queues.store"
 

@@ -3,14 +3,12 @@
 A bucket has one number, the time until which its quota is spent. A call may go on when that time has come,
 and then moves it by what it takes. So a message is never too large for a quota: the next call waits for it.
 Unused time counts for up to `BURST_SECONDS`. Nothing refills buckets, so an idle one costs no CPU time. The
-arithmetic is in native/wire_quota.pxi, where the publish pipeline uses it.
+arithmetic is in native/wire/quota.pxi, where the publish pipeline uses it.
 
 Invariants:
 - In any period, a bucket gives at most its rate for that period and `BURST_SECONDS`, and one more take.
 - Calls of one sender pass in the order of their arrival. Different senders take turns.
 - A call that is cancelled while it waits has taken nothing.
-
-Tests: tests/broker/quotas/test_quota_buckets.py.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge._wire import BURST_SECONDS, Buckets
+from liftbridge.native._wire import BURST_SECONDS, Buckets
 
 # Calls take batches in pieces of this time, so that others get their turns and messages flow evenly.
 SLICE_SECONDS = 0.02

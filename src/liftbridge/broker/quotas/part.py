@@ -6,7 +6,7 @@ Programs that publish to NATS do not pass this server, so nothing can slow them 
 messages, and this part reports the streams where these alone exceed the quota. They do not use up the quota
 of gRPC clients, which would then never get a turn.
 
-Tests: tests/server/test_server_quotas.py.
+Tests: tests/system/server/test_server_quotas.py.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from liftbridge.broker.quotas.publishing import PublishQuotas
 from liftbridge.broker.quotas.reading import PacedReader
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.exposition import Families
-from liftbridge.metadata.model import PartitionKey
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.net.rpc import CallContext, Request, client_address
 from liftbridge.proto import cluster_pb2
-from liftbridge.rpc import CallContext, Request, client_address
+from liftbridge.util.prometheus import Families
 
 LOOK_SECONDS = 2.0
 # The maximum number of clients or streams that are named for one quota.

@@ -13,7 +13,7 @@ Invariants:
 - A call that waits for a stream holds up no call to another stream.
 - A message that is refused because of a quota was not published.
 
-Tests: tests/server/test_server_quotas.py.
+Tests: tests/system/server/test_server_quotas.py.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from collections.abc import Callable, Collection
 
 import trio
 
-from liftbridge._wire import Meter
 from liftbridge.broker.config import Config
 from liftbridge.broker.quotas.buckets import Quota
-from liftbridge.grpc_messages import message_frame
+from liftbridge.native._wire import Meter
+from liftbridge.net.rpc import CallContext, Request, RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.rpc import CallContext, Request, RpcFailedError, StatusCode, rpc_error
+from liftbridge.protocol.grpc_messages import message_frame
 
 # Metadata of a PublishAsync call whose client wants to know when its messages wait.
 DELAYS = "liftbridge-delays"

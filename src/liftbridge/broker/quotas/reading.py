@@ -4,7 +4,7 @@ Messages leave in two ways: the task of the call sends batches, and a commit sen
 through the outlet of the call. The outlet takes only what the client has left. Beyond that the task takes
 over, as it does for a client that reads slowly. What a filter leaves out does not count.
 
-Tests: tests/server/test_server_quotas.py.
+Tests: tests/system/server/test_server_quotas.py.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from liftbridge._wire import whole_messages
 from liftbridge.broker.quotas.buckets import Quota
-from liftbridge.grpc_messages import PREFIX_SIZE
-from liftbridge.rpc import Frames, Outlet, Request
+from liftbridge.native._wire import whole_messages
+from liftbridge.net.rpc import Frames, Outlet, Request
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 
 _LARGEST_MESSAGE = (1 << 32) - 1
 

@@ -1,11 +1,10 @@
 """Fetches the messages of followed partitions: appends the leader's batches, and reports the own position.
 
 Invariants:
-- The protocol core decides before the log changes (`replication/follower.py`), and is informed afterwards.
+- The protocol core decides before the log changes (`core/replication/follower.py`), and is informed
+  afterwards.
 - During a truncation, which runs in a thread, there is no session, so nothing is appended.
 - A fetcher that has ended does not use the log. The next fetcher waits for `idle`.
-
-Tests: tests/broker/replication/test_replicator.py.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ import trio
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.peers import FollowLink
 from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.replication.follower import Append, Damaged, Follower, Refetch, Restart, Truncate, Wait
+from liftbridge.core.replication.leader_progress import LeaderProgress
+from liftbridge.core.replication.messages import Data, ToFollower
 from liftbridge.log import LogError, ReceivedBatches
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.replication.follower import Append, Damaged, Follower, Refetch, Restart, Truncate, Wait
-from liftbridge.replication.leader_progress import LeaderProgress
-from liftbridge.replication.messages import Data, ToFollower
 
 if TYPE_CHECKING:
     from liftbridge.broker.replication.replicator import Replicator

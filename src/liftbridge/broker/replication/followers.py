@@ -2,12 +2,11 @@
 
 The leader answers a fetch position with batches of its log, which it reads from the page cache as they are
 stored. The protocol core decides what a follower needs, how far the partition is committed
-(`replication/leader.py`), and who is in the ISR (`replication/isr.py`). Changes of the ISR are proposed here.
+(`core/replication/leader.py`), and who is in the ISR (`core/replication/isr.py`). Changes of the ISR are
+proposed here.
 
 A small batch that comes alone is read once, and goes to all followers that have everything before it when the
 turn ends. It needs no turn on their links, because nothing else waits there.
-
-Tests: tests/broker/replication/test_replicator.py.
 """
 
 from __future__ import annotations
@@ -25,18 +24,16 @@ from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.peers import LeadLink
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
-from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogError, ReceivedBatches
-from liftbridge.metadata.brokers import BrokerState
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.metadata.replica_operations import AlterIsr, IsrChange
-from liftbridge.metadata.replicas import Changed
-from liftbridge.replication.acks import AckLimits
-from liftbridge.replication.isr import Unknown
-from liftbridge.replication.leader import Leader, SendFrom
-from liftbridge.replication.lease import Lease
-from liftbridge.replication.messages import (
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.replica_operations import AlterIsr, IsrChange
+from liftbridge.core.metadata.replicas import Changed
+from liftbridge.core.replication.acks import AckLimits
+from liftbridge.core.replication.isr import Unknown
+from liftbridge.core.replication.leader import Leader, SendFrom
+from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.messages import (
     Accepted,
     Batch,
     BeginAt,
@@ -45,7 +42,9 @@ from liftbridge.replication.messages import (
     Fenced,
     FetchPosition,
 )
-from liftbridge.sockets import Turn
+from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogError, ReceivedBatches
+from liftbridge.net.sockets import Turn
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # The maximum number of ISR changes in one operation, which each broker applies without a pause.
 CHANGES_AT_ONCE = 128

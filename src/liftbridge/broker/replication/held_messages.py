@@ -31,14 +31,14 @@ from functools import partial
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge._wire import PartitionSink
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.metadata.operation_format import decode_message
-from liftbridge.nats.connection import NatsConnection
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.native._wire import PartitionSink
+from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.proto import internal_pb2
 
 JOIN = "succession.join"

@@ -1,7 +1,7 @@
 """The part of the server that copies messages between servers: to followers, to the next leader, and to
 repair damaged logs. It starts before the partitions, which give it their replicas.
 
-Tests: tests/clustering/test_cluster.py, tests/obs/test_obs_endpoint.py.
+Tests: tests/system/clustering/test_cluster.py, tests/broker/obs/test_obs_endpoint.py.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from liftbridge.broker.replication.repairer import FINDERS, Repairer
 from liftbridge.broker.replication.replica import Replica
 from liftbridge.broker.replication.replicator import Replicator
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
-from liftbridge.exposition import Families
-from liftbridge.metadata.model import PartitionKey
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.util.prometheus import Families
 
 
 class Replication(Part):

@@ -4,8 +4,6 @@ The leader asks each in-sync replica for a range of committed offsets and sends 
 A replica that has the same only says so. Otherwise it sends the digests of its messages, and the leader
 compares those that both have. Messages that retention or compaction has removed on one side are no
 difference. Files may differ, because each server has its own keys, syncs and times of compaction.
-
-Tests: tests/broker/partitions/test_scrubber.py.
 """
 
 from __future__ import annotations
@@ -22,9 +20,9 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
 from liftbridge.broker.replication.range_transfer import RefusedError, asked_replica
 from liftbridge.broker.replication.replica import AskBroker, Replica, encode_key, key_of
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import CorruptBatchError, Log, LogError, differing, xxh64
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.metadata.operation_format import decode_message
 from liftbridge.proto import internal_pb2
 
 COMPARE_RANGE = "replicas.compare_range"

@@ -5,8 +5,6 @@ sync and in the leader epoch of the question. It names the parts that are damage
 
 An answer has about `ANSWER_BYTES`. A larger batch is sent in several answers. Its checksum shows whether they
 belong together.
-
-Tests: tests/broker/replication/test_repairer.py.
 """
 
 from __future__ import annotations
@@ -18,9 +16,9 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.replication.replica import AskBroker, Replica, decode_key, encode_key, key_of
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import LogError, Piece, read_range
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.metadata.operation_format import decode_message
 from liftbridge.proto import internal_pb2
 
 READ_RANGE = "replicas.read_range"

@@ -1,7 +1,4 @@
-"""The replicas of this server, as replication uses them.
-
-Tests: tests/broker/replication/test_replicator.py.
-"""
+"""The replicas of this server, as replication uses them."""
 
 from __future__ import annotations
 
@@ -13,10 +10,10 @@ import trio
 
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.peers import LinkError
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import Log
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import PartitionKey, Stream
-from liftbridge.metadata.operation_format import decode_stream_id
 from liftbridge.proto import internal_pb2
 
 # Sends a request of a kind to a broker, and returns the answer. Raises UnreachableError, LostError.

@@ -1,18 +1,19 @@
 """Replicates partitions between brokers: sends the batches of leaders, and appends them on followers. The
-protocol core, `liftbridge.replication`, makes the decisions.
+protocol core, `liftbridge.core.replication`, makes the decisions.
 
 A broker has one data link to each broker that leads partitions it follows, and accepts one from each broker
 that follows its own. The link carries all these partitions: fetch positions one way, batches and answers the
-other way. Partitions with data to send take turns on the link of each follower (`replication/credit.py`). So
-the number of partitions costs no tasks, and a busy partition delays others only by its share.
+other way. Partitions with data to send take turns on the link of each follower
+(`core/replication/credit.py`). So the number of partitions costs no tasks, and a busy partition delays others
+only by its share.
 
 The leader appends a batch and offers it to its followers, while its disk syncs. It reads the batch from the
 page cache as it is stored, and sends it. The follower checks it and appends it unchanged. Then it reports its
 new position, under the sync policy `always` after its own sync. This moves the leader's high watermark, and
 acks are sent. Followers hear of the high watermark with the next batch, or soon.
 
-A few messages do all this in the turns that have read them (docs/fast-path.md). The tasks of the links do the
-rest.
+A few messages do all this in the turns that have read them (docs/internals/fast-path.md). The tasks of the
+links do the rest.
 
 When a link is lost, each partition on it starts a new session. No state about data on its way is kept.
 
@@ -38,15 +39,15 @@ from liftbridge.broker.replication.fill_rate import FillRate
 from liftbridge.broker.replication.followers import FollowerLink, Followers, LedPartitions
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
-from liftbridge.metadata.broker_operations import BrokerOperation, WithdrawReplicas
-from liftbridge.metadata.errors import MetadataError
-from liftbridge.metadata.model import Partition as PartitionModel
-from liftbridge.metadata.model import PartitionKey
-from liftbridge.metadata.operations import Operation
-from liftbridge.metadata.state import Outcome
-from liftbridge.replication.follower import Follower, sessions_of
-from liftbridge.replication.lease import Lease
-from liftbridge.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
+from liftbridge.core.metadata.broker_operations import BrokerOperation, WithdrawReplicas
+from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operations import Operation
+from liftbridge.core.metadata.state import Outcome
+from liftbridge.core.replication.follower import Follower, sessions_of
+from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
+from liftbridge.protocol.metadata_errors import MetadataError
 
 # The maximum size that a partition sends per turn. A larger batch is sent alone.
 READ_BYTES = 256 * 1024

@@ -15,7 +15,7 @@ import trio
 
 from liftbridge.broker.replication.fetcher import Fetcher
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.metadata.model import PartitionKey
+from liftbridge.core.metadata.model import PartitionKey
 
 # The number of checks within the shorter of the two timeouts.
 LOOKS = 4

@@ -1,0 +1,165 @@
+"""Logging: standard library only, one line per record, to standard error.
+
+In the format `text`, a line is time (UTC), level, logger, message. Characters that cannot be seen are written
+as escapes (`liftbridge.util.printable`), so that nothing that comes from the network can forge a line or turn
+its text around; the lines of a traceback are joined with " | ". In the format `json`, a line is an object in
+ASCII.
+
+Lines for the journal of systemd begin with their priority, such as `<4>`. The journal removes it, and
+`journalctl -p warning` shows warnings and errors.
+
+The loggers below "liftbridge" follow the configured level. Three of them are noisy and have their own
+switches; when switched off, they still log warnings and errors. Libraries log from warnings upwards.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+import time
+from typing import TYPE_CHECKING, TextIO
+
+from liftbridge.util.printable import printable
+
+ROOT = "liftbridge"
+RAFT = "liftbridge.raft"
+NATS_SERVER = "liftbridge.nats.server"
+RECOVERY = "liftbridge.recovery"
+
+_LEVELS = {
+    "debug": logging.DEBUG,
+    "info": logging.INFO,
+    "warn": logging.WARNING,
+    "error": logging.ERROR,
+}
+_LEVEL_NAMES = {
+    logging.DEBUG: "DEBUG",
+    logging.INFO: "INFO ",
+    logging.WARNING: "WARN ",
+    logging.ERROR: "ERROR",
+    logging.CRITICAL: "FATAL",
+}
+# From syslog: debug, informational, warning, error, critical.
+_PRIORITIES = {
+    logging.DEBUG: 7,
+    logging.INFO: 6,
+    logging.WARNING: 4,
+    logging.ERROR: 3,
+    logging.CRITICAL: 2,
+}
+
+
+class LineFormatter(logging.Formatter):
+    """Formats a record as exactly one line, without the line break at its end."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        level = _LEVEL_NAMES.get(record.levelno, record.levelname)
+        line = f"{_time(record)} {level} {record.name}: {printable(record.getMessage())}"
+        if record.exc_info:
+            line += " | " + _joined(self.formatException(record.exc_info))
+        if record.stack_info:
+            line += " | " + _joined(self.formatStack(record.stack_info))
+        return line
+
+
+class JsonFormatter(logging.Formatter):
+    """Formats a record as a JSON object on one line. Texts are unchanged, with all lines of a traceback."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        entry = {
+            "time": _time(record),
+            "level": _LEVEL_NAMES.get(record.levelno, record.levelname).strip().lower(),
+            "logger": record.name,
+            "message": record.getMessage(),
+        }
+        if record.exc_info:
+            entry["exception"] = self.formatException(record.exc_info)
+        if record.stack_info:
+            entry["stack"] = self.formatStack(record.stack_info)
+        return json.dumps(entry)
+
+
+def _time(record: logging.LogRecord) -> str:
+    seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
+    return f"{seconds}.{int(record.created % 1 * 1_000_000):06d}Z"
+
+
+def _joined(text: str) -> str:
+    return " | ".join(printable(line.strip()) for line in text.splitlines() if line.strip())
+
+
+if TYPE_CHECKING:
+    _Handler = logging.StreamHandler[TextIO]
+else:  # Python 3.10 cannot subscript it
+    _Handler = logging.StreamHandler
+
+
+class _OurHandler(_Handler):
+    """The handler of `setup`. Its own type lets a second call replace only this one."""
+
+    def __init__(self, stream: TextIO) -> None:
+        super().__init__(stream)
+        self._prioritized = is_journal(stream)
+
+    def format(self, record: logging.LogRecord) -> str:
+        line = super().format(record)
+        return journal_prefix(record.levelno) + line if self._prioritized else line
+
+
+def journal_prefix(level: int) -> str:
+    """Return the start of a line that gives it the priority of a logging level in the journal."""
+    return f"<{_PRIORITIES.get(level, 6)}>"
+
+
+def is_journal(stream: TextIO) -> bool:
+    """Whether the journal of systemd reads a stream: it names device and inode in the environment."""
+    named = os.environ.get("JOURNAL_STREAM")
+    if not named:
+        return False
+    try:
+        status = os.fstat(stream.fileno())
+    except (OSError, ValueError):  # no file
+        return False
+    return named == f"{status.st_dev}:{status.st_ino}"
+
+
+def setup(
+    level: str,
+    *,
+    form: str = "text",
+    raft: bool = False,
+    nats: bool = False,
+    recovery: bool = False,
+    stream: TextIO | None = None,
+) -> None:
+    """Configure logging for the process. A later call replaces earlier settings.
+
+    Args:
+        level: "debug", "info", "warn" or "error".
+        form: "text" or "json" (`logging.format`).
+        raft: whether Raft is logged below warnings (`logging.raft`).
+        nats: the same for the embedded NATS server (`logging.nats`).
+        recovery: the same for the replay of state at start (`logging.recovery`).
+        stream: where to write; standard error by default.
+    """
+    threshold = _LEVELS[level]
+    handler = _OurHandler(stream if stream is not None else sys.stderr)
+    handler.setFormatter(JsonFormatter() if form == "json" else LineFormatter())
+    logging.captureWarnings(form == "json")
+    root = logging.getLogger()
+    for old in [old for old in root.handlers if isinstance(old, _OurHandler)]:
+        root.removeHandler(old)
+    root.addHandler(handler)
+    root.setLevel(max(threshold, logging.WARNING))
+    logging.getLogger(ROOT).setLevel(threshold)
+    for name, enabled in ((RAFT, raft), (NATS_SERVER, nats), (RECOVERY, recovery)):
+        quiet = max(threshold, logging.WARNING)
+        logging.getLogger(name).setLevel(threshold if enabled else quiet)
+
+
+def is_json() -> bool:
+    """Whether every line of the log has to be a JSON object."""
+    ours = [handler for handler in logging.getLogger().handlers if isinstance(handler, _OurHandler)]
+    return any(isinstance(handler.formatter, JsonFormatter) for handler in ours)

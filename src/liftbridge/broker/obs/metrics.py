@@ -1,0 +1,85 @@
+"""The metrics of a server, read from the counters of its parts on request, and those of its process.
+
+The data path counts nothing only for metrics. The number of series grows only with the partitions. If there
+are more than `http.metrics.max.partitions`, only their sums are reported.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import platform
+import resource
+import sys
+import threading
+import time
+from pathlib import Path
+
+import trio
+
+from liftbridge import __version__
+from liftbridge.broker.obs import stalls
+from liftbridge.broker.parts import Parts
+from liftbridge.util.prometheus import Families, Family
+
+_STARTED = time.time()
+
+
+def collect(parts: Parts, loop: stalls.Stalls) -> list[Family]:
+    """Return all current metrics: those of the process, and those of the parts that have started."""
+    found = Families()
+    info = found.gauge("build_info", "1; the labels have the versions.")
+    info.add(1, version=__version__, python=platform.python_version(), trio=trio.__version__)
+    found.gauge("ready", "1 when clients can be sent here.", not parts.unready())
+    text = "How much later than asked for a task of the event loop got its turn, seconds."
+    delays = found.add("histogram", "loop_delay_seconds", text)
+    delays.add_histogram(stalls.BOUNDS, loop.counts, loop.total)
+    found.gauge("loop_delay_max_seconds", "The longest of them since the start.", loop.longest)
+    for part in parts:
+        part.add_metrics(found)
+    return [*found, *_of_process()]
+
+
+def _of_process() -> list[Family]:
+    """CPU time, memory, descriptors, threads, garbage collection."""
+    used = resource.getrusage(resource.RUSAGE_SELF)
+    found = []
+
+    def gauge(name: str, text: str, value: float | None) -> None:
+        if value is not None:
+            family = Family(name, "gauge", text)
+            family.add(value)
+            found.append(family)
+
+    cpu = Family("process_cpu_seconds_total", "counter", "CPU time of user and system, seconds.")
+    cpu.add(used.ru_utime + used.ru_stime)
+    found.append(cpu)
+    gauge("process_start_time_seconds", "When the process started, seconds since 1970.", _STARTED)
+    gauge("process_resident_memory_bytes", "Memory that is in use.", _resident())
+    gauge("process_open_fds", "Open file descriptors.", _descriptors())
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    gauge("process_max_fds", "Descriptors that may be open.", limit)
+    gauge("process_threads", "Threads of Python.", threading.active_count())
+    collections = Family("python_gc_collections_total", "counter", "Garbage collections, by generation.")
+    for generation, stats in enumerate(gc.get_stats()):
+        collections.add(stats["collections"], generation=str(generation))
+    found.append(collections)
+    return found
+
+
+def _resident() -> float | None:
+    try:
+        pages = int(Path("/proc/self/statm").read_text().split()[1])
+    except (OSError, IndexError, ValueError):
+        # Other systems report only the maximum memory of the process.
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024
+    return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def _descriptors() -> float | None:
+    place = Path("/proc/self/fd" if sys.platform == "linux" else "/dev/fd")
+    try:
+        return len(list(place.iterdir())) - 1  # without the descriptor of the listing itself
+    except OSError:
+        return None

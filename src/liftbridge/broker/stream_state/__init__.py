@@ -1,0 +1,1 @@
+"""What a stream consists of, for backups, copies and mirrors."""

@@ -1,0 +1,133 @@
+"""The description of a stream: how it is created elsewhere with the same subjects and settings.
+
+A stream takes the settings that it does not have for itself from its server, and another server may have
+other defaults. A copy therefore gets, as its own, each setting that would otherwise change.
+
+The dead letters of a stream's queues are in another stream, which follows it wherever it is copied.
+
+Invariant: the copy of an encrypted stream is encrypted, unless an override says otherwise.
+
+Tests: tests/cli/test_cli_backup_state.py.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import replace
+
+from liftbridge.core.metadata.model import (
+    Stream,
+    StreamSettings,
+    request_of_settings,
+    settings_of_request,
+    subjects_of_request,
+)
+from liftbridge.core.metadata.validation import dead_letter_namespace, dead_letter_subject
+from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.stream_settings import FIELDS
+
+# Without a value of its own, each of these follows from the retention settings.
+_DERIVED = frozenset({"cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms"})
+_RETENTION = frozenset({"retention_max_bytes", "retention_max_messages", "retention_max_age_ms"})
+# The overrides for a stream that also apply to its dead letters.
+_INHERITED = _RETENTION | {"encryption", "compression", "sync_policy", "min_isr"}
+
+InEffect = Callable[[StreamSettings], StreamSettings]
+"""Returns all settings that would apply, in the target cluster, to a stream with the given own settings."""
+
+
+def describe(stream: Stream, in_effect: StreamSettings) -> backup_pb2.Stream:
+    """Return the description of a stream. A mirror is described as the stream that it will become."""
+    definition = request_of_settings(stream.settings)
+    definition.name, definition.subject, definition.group = stream.name, stream.subject, stream.group
+    definition.moreSubjects.extend(stream.more_subjects)
+    definition.partitions = len(stream.partitions)
+    definition.replicationFactor = max(len(partition.target) for partition in stream.partitions)
+    description = backup_pb2.Stream(
+        name=stream.name,
+        definition=definition.SerializeToString(deterministic=True),
+        in_effect=request_of_settings(in_effect).SerializeToString(deterministic=True),
+        created=stream.creation_ns,
+        has_all_state=True,
+    )
+    if stream.mirror is None:
+        description.readonly.extend(each.id for each in stream.partitions if each.readonly)
+    elif stream.mirror.followed is not None:
+        description.state_time = stream.mirror.followed.state_ns
+    return description
+
+
+def definition_of(description: backup_pb2.Stream) -> api_pb2.CreateStreamRequest:
+    """Return the request that created the stream, with later edits. Raises DecodeError."""
+    return api_pb2.CreateStreamRequest.FromString(description.definition)
+
+
+def subjects_of(description: backup_pb2.Stream) -> tuple[str, ...]:
+    return subjects_of_request(definition_of(description))
+
+
+def settings_in_effect(description: backup_pb2.Stream) -> StreamSettings:
+    """Return all settings that applied to the stream. They are None if an older version has exported it."""
+    return settings_of_request(api_pb2.CreateStreamRequest.FromString(description.in_effect))
+
+
+def carried_settings(
+    description: backup_pb2.Stream, overrides: StreamSettings, in_target: InEffect | None
+) -> StreamSettings:
+    """Return the own settings of a copy. `in_target` is None if the target's defaults are unknown."""
+    settings, wanted = (
+        settings_of_request(definition_of(description)),
+        settings_in_effect(description).given(),
+    )
+    # Only "on" is carried over: a target that encrypts by default also encrypts the copy of a plain stream.
+    if wanted.pop("encryption", False):
+        settings = replace(settings, encryption=True)
+    primary = {name: value for name, value in wanted.items() if name not in _DERIVED}
+    if in_target is None:
+        # Older servers in the target refuse a newer setting, even one that is switched off.
+        known = {name: value for name, value in primary.items() if value or not FIELDS[name].level}
+        return replace(settings, **known | settings.given() | overrides.given())
+    rounds = [primary] if _RETENTION & overrides.given().keys() else [primary, wanted]
+    for candidates in rounds:
+        there = in_target(settings)
+        differing = {name: value for name, value in candidates.items() if getattr(there, name) != value}
+        settings = replace(settings, **differing | settings.given())
+    return replace(settings, **overrides.given())
+
+
+def with_settings(
+    definition: api_pb2.CreateStreamRequest, settings: StreamSettings
+) -> api_pb2.CreateStreamRequest:
+    """Return a definition with other settings."""
+    request = request_of_settings(settings)
+    for name in ("name", "subject", "group", "partitions", "replicationFactor"):
+        setattr(request, name, getattr(definition, name))
+    request.moreSubjects.extend(definition.moreSubjects)
+    return request
+
+
+# -- dead letters ----------------------------------------------------------------------------------------
+
+
+def has_server_subject(name: str, subject: str) -> bool:
+    """Whether this is a dead-letter stream that the servers have created, and not a user."""
+    return dead_letter_namespace(name, subject) is not None
+
+
+def moved_subject(description: backup_pb2.Stream, name: str, namespace: str) -> str | None:
+    """Return the subject of the copy of a dead-letter stream that the servers have created, in the namespace
+    of the target. None for every other stream.
+
+    A copy of the same name keeps the last token, by which a restore recognises it.
+    """
+    subject = subjects_of(description)[0]
+    if not has_server_subject(description.name, subject):
+        return None
+    origin = uuid.UUID(subject.rpartition(".")[2])
+    return dead_letter_subject(namespace, origin if name == description.name else uuid.uuid5(origin, name))
+
+
+def inherited(overrides: StreamSettings) -> StreamSettings:
+    """Return those overrides for a stream that also apply to its dead-letter stream."""
+    return StreamSettings(**{name: value for name, value in overrides.given().items() if name in _INHERITED})

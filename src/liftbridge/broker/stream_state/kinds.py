@@ -1,0 +1,228 @@
+"""The kinds of state that a stream has besides its messages, and how each is read, limited and written.
+
+The state of a stream is a set of `State` items of proto/backup.proto. Files, manifests, restores and mirrors
+handle all items alike, and leave what depends on the kind to this module. `read` and `write` run in a server.
+
+Invariants:
+- State is read before the ends of the partitions. So it never refers to a message that the export lacks.
+- Where a copy ends earlier than its original, `limit` moves the state back to that end. New messages get the
+  following offsets, and no consumer may take them for handled.
+- In a mirror, `write` does not replace what the mirror's own consumers have stored.
+
+Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from liftbridge.core.queues import transfer
+from liftbridge.proto import backup_pb2, internal_pb2, queue_state_pb2
+from liftbridge.proto.backup_pb2 import State
+from liftbridge.util.words import (
+    BEGUN_CURSORS,
+    CURSORS_STREAM,
+    DEAD_LETTER_SUFFIX,
+    FROM_OLDEST,
+    GROUP_CURSORS,
+)
+
+if TYPE_CHECKING:
+    from liftbridge.core.metadata.model import Stream
+    from liftbridge.core.metadata.state import ClusterState
+
+# A page ends after the item that reaches this size.
+PAGE_BYTES = 1 << 20
+_NO_POSITION = -1
+
+
+class UnreadableStateError(Exception):
+    """The store of the queues does not answer. An export goes on without them, and reports that."""
+
+
+class StateStores(Protocol):
+    """Where a cluster keeps the state of its streams. Methods raise RpcFailedError and MetadataError."""
+
+    @property
+    def metadata(self) -> ClusterState:
+        """The metadata, as this server knows it."""
+
+    async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
+        """Return the cursors of a stream that one partition of `__cursors` has after a key."""
+
+    async def put_cursors(self, stream: Stream, cursor_id: str, offsets: Mapping[int, int]) -> None:
+        """Store one cursor in some partitions."""
+
+    async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
+        """Return the queues of a stream. Raises UnreadableStateError."""
+
+    async def ask_queues(self, request: queue_state_pb2.StoreRequest) -> queue_state_pb2.StoreAnswer:
+        """Send a request to the store of the queues."""
+
+    async def erase(
+        self, stream: Stream, partition: int, offsets: Sequence[int], *, only_stored: bool = False
+    ) -> None:
+        """Erase committed offsets. Those that the partition remembers as erased are skipped, and with
+        `only_stored` also those without a message."""
+
+
+class Page(NamedTuple):
+    """Some items of one kind.
+
+    Attributes:
+        after: where the next page begins. Empty after the last one.
+        problem: why items are missing.
+    """
+
+    items: Sequence[State]
+    after: bytes = b""
+    problem: str = ""
+
+
+class Kind(ABC):
+    """One kind of state.
+
+    Attributes:
+        name: its field in `State`.
+        of_consumers: whether it records the progress of consumers, which a copy may leave out.
+        before_messages: whether a restore writes it before the messages, and not only after them.
+    """
+
+    name: str
+    of_consumers = True
+    before_messages = False
+
+    @abstractmethod
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+        """Return the page that begins at `after`, which is empty for the first one."""
+
+    @abstractmethod
+    def limit(self, item: State, end: int) -> None:
+        """Change an item for a partition that lacks the offsets from `end` on."""
+
+    @abstractmethod
+    def clear(self, item: State) -> bool:
+        """Change an item so that writing it removes it. Returns False if it cannot be removed."""
+
+    @abstractmethod
+    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+        """Store items that have the same name. This may be repeated."""
+
+
+class Cursors(Kind):
+    """Named positions, including those of consumer groups."""
+
+    name = "cursor"
+    before_messages = True  # otherwise a group that joins during the restore would begin anew
+
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+        # `after` begins with the number of the partition of `__cursors`, as in older versions.
+        cursors = stores.metadata.streams.get(CURSORS_STREAM)
+        count, number = 0 if cursors is None else len(cursors.partitions), int.from_bytes(after[:4], "big")
+        if number >= count:
+            return Page(())
+        page = await stores.cursor_page(stream.name, number, after[4:])
+        items = [
+            State(name=each.cursor_id, partition=each.partition, cursor=each.offset) for each in page.cursors
+        ]
+        number += not page.last
+        return Page(items, number.to_bytes(4, "big") + page.last if number < count else b"", page.problem)
+
+    def limit(self, item: State, end: int) -> None:
+        if item.cursor >= end and not item.name.startswith(BEGUN_CURSORS):  # those count partitions
+            item.cursor = FROM_OLDEST if end == 0 and item.name.startswith(GROUP_CURSORS) else end - 1
+
+    def clear(self, item: State) -> bool:
+        item.cursor = _NO_POSITION
+        return True
+
+    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+        await stores.put_cursors(stream, items[0].name, {each.partition: each.cursor for each in items})
+
+
+class Queues(Kind):
+    """Work queues: finished, open, delayed and dead jobs, delivery counts and settings."""
+
+    name = "queue"
+
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+        def key(name: queue_state_pb2.Name) -> bytes:
+            return name.partition.to_bytes(4, "big") + name.group.encode()
+
+        try:
+            names = sorted(
+                (each for each in await stores.queue_names(stream.name) if key(each) > after), key=key
+            )
+        except UnreadableStateError as error:
+            return Page((), problem=str(error))
+        items, size = list[State](), 0
+        for name in names:
+            answer = await stores.ask_queues(transfer.read_request(name, stream.stream_id.bytes))
+            queue = transfer.exported(answer.parts, _dead_stream_id(stores, stream))
+            if queue is not None:
+                items.append(State(name=name.group, partition=name.partition, queue=queue))
+                size += queue.ByteSize()
+            if size >= PAGE_BYTES:
+                return Page(items, key(name))
+        return Page(items)
+
+    def limit(self, item: State, end: int) -> None:
+        transfer.limit(item.queue, end)
+
+    def clear(self, item: State) -> bool:
+        item.queue.CopyFrom(backup_pb2.Queue())
+        return True
+
+    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+        for item in items:
+            fence = queue_state_pb2.Fence(
+                name=queue_state_pb2.Name(stream=stream.name, partition=item.partition, group=item.name),
+                stream_id=stream.stream_id.bytes,
+                epoch=stream.partitions[item.partition].leader_epoch,
+            )
+            await stores.ask_queues(transfer.copy_request(fence, item.queue, _dead_stream_id(stores, stream)))
+
+
+def _dead_stream_id(stores: StateStores, stream: Stream) -> bytes:
+    dead = stores.metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)
+    return b"" if dead is None else dead.stream_id.bytes
+
+
+class Erasures(Kind):
+    """The latest erased offsets. With them, a copy drops what it already has, and no dead letter brings an
+    erased job back."""
+
+    name = "erasures"
+    of_consumers = False
+
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+        items, size = list[State](), 0
+        for partition in stream.partitions[int(after or 0) :]:
+            if size >= PAGE_BYTES:
+                return Page(items, b"%d" % partition.id)
+            if (erased := partition.erasures).offsets:
+                erasures = backup_pb2.Erasures(offsets=erased.offsets, forgotten=erased.forgotten)
+                items.append(State(partition=partition.id, erasures=erasures))
+                size += erasures.ByteSize()
+        return Page(items)
+
+    def limit(self, item: State, end: int) -> None:
+        item.erasures.offsets[:] = [each for each in item.erasures.offsets if each < end]
+
+    def clear(self, item: State) -> bool:
+        return False
+
+    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+        for item in items:
+            await stores.erase(stream, item.partition, item.erasures.offsets)
+
+
+KINDS: Mapping[str, Kind] = {kind.name: kind for kind in (Cursors(), Queues(), Erasures())}
+"""By name. A page token has the position of its kind here, so add new kinds at the end."""
+
+
+def kind_of(item: State) -> Kind | None:
+    """Return the kind of an item. None if only a newer version knows it."""
+    return KINDS.get(item.WhichOneof("kind") or "")

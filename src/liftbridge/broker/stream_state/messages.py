@@ -1,0 +1,48 @@
+"""The form of a message in a backup, and when it expires.
+
+Tests: tests/cli/test_cli_backup.py.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Iterable
+
+from liftbridge.native._wire import ttl_of
+from liftbridge.proto import api_pb2
+from liftbridge.util.words import ADDED_HEADERS
+
+# Searching the encoded message for the header spares most messages from being decoded.
+_may_expire = re.compile(rb"-[Tt][Tt][Ll]").search
+
+
+def stored_form(received: bytes) -> bytes:
+    """A message as it is in a backup: without what the server adds, and without the name of its stream."""
+    message = api_pb2.Message.FromString(received)
+    message.stream = ""
+    message.partition = 0
+    headers = message.headers
+    for name in ADDED_HEADERS:
+        if name in headers:  # `pop` is written in Python, and takes a quarter of the time here
+            del headers[name]
+    return message.SerializeToString(deterministic=True)
+
+
+def offset_of(message: bytes) -> int:
+    return api_pb2.Message.FromString(message).offset
+
+
+def expiry_of(encoded: bytes) -> int:
+    """Return when a message expires, in ns since the epoch. 0 for never."""
+    if not _may_expire(encoded):
+        return 0
+    message = api_pb2.Message.FromString(encoded)
+    ttl = max((ttl_of(name, value) for name, value in message.headers.items()), default=0)
+    return message.timestamp + ttl if ttl > 0 else 0
+
+
+def checksum_of(messages: Iterable[bytes], before: int = 0) -> int:
+    for message in messages:
+        before = zlib.crc32(message, before)
+    return before

@@ -1,0 +1,239 @@
+"""Exports and imports the state of a stream, whatever its kinds (`kinds.py`).
+
+A server answers `ExportStream` with `read_page`, and `export_stream` collects these pages for a backup or a
+mirror. `import_state` stores items, for `RestoreState` or for a mirror.
+
+Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import trio
+
+from liftbridge import client as lc
+from liftbridge.broker.stream_state.kinds import KINDS, PAGE_BYTES, Kind, Page, StateStores, kind_of
+from liftbridge.client._cluster.backups import StreamCursor, StreamExport
+from liftbridge.client._cluster.streams import requested
+from liftbridge.core.metadata.model import request_of_settings
+from liftbridge.proto import backup_pb2
+from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.stream_settings import SETTINGS, StreamSettings
+
+if TYPE_CHECKING:
+    from liftbridge.core.metadata.model import Stream
+
+# Concurrent writes share disk syncs.
+WRITES_AT_ONCE = 32
+
+ItemKey = tuple[str, int, str]
+"""The kind, the partition and the name of an item."""
+
+
+@dataclass
+class ExportedStream:
+    """All of a stream but its messages.
+
+    Attributes:
+        problem: why some of the state is missing. Empty if none is.
+    """
+
+    description: backup_pb2.Stream
+    items: list[State] = field(default_factory=list)
+    problem: str = ""
+
+    def count(self, kind: str) -> int:
+        return sum(item.WhichOneof("kind") == kind for item in self.items)
+
+    @property
+    def has_consumers(self) -> bool:
+        return any((kind := kind_of(item)) and kind.of_consumers for item in self.items)
+
+    def has(self, kind: str) -> bool:
+        return self.count(kind) > 0
+
+
+# -- in a server -----------------------------------------------------------------------------------------
+
+
+async def read_page(stores: StateStores, stream: Stream, after: bytes) -> Page:
+    """Return a page with items of any kinds. The first byte of `after` is the position of a kind."""
+    kinds, items, size, problem = list(KINDS.values()), list[State](), 0, ""
+    position, after = (after[0], after[1:]) if after else (0, b"")
+    while position < len(kinds):
+        if size >= PAGE_BYTES:
+            return Page(items, bytes([position]) + after, problem)
+        page = await kinds[position].read(stores, stream, after)
+        items += page.items
+        size += sum(each.ByteSize() for each in page.items)
+        problem, after = problem or page.problem, page.after
+        # Queues are stored with the cursors, so they would only fail again, after a timeout.
+        while not after and (position := position + 1) < len(kinds):
+            if not (problem and kinds[position].of_consumers):
+                break
+    return Page(items, b"", problem)
+
+
+async def import_state(stores: StateStores, stream: Stream, items: Iterable[State]) -> None:
+    """Store items in a stream. Raises the first error of `stores` after all writes have ended."""
+    groups: defaultdict[tuple[Kind, str], list[State]] = defaultdict(list)
+    for item in items:
+        if (kind := kind_of(item)) is not None:
+            groups[kind, item.name].append(item)
+    waiting, errors = list(groups.items()), list[Exception]()
+
+    async def write() -> None:
+        while waiting and not errors:
+            (kind, _), some = waiting.pop()
+            try:
+                await kind.write(stores, stream, some)
+            except Exception as error:  # raised below, outside of an exception group
+                errors.append(error)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(WRITES_AT_ONCE, len(waiting))):
+            nursery.start_soon(write)
+    if errors:
+        raise errors[0]
+
+
+# -- in a client -----------------------------------------------------------------------------------------
+
+
+async def export_stream(client: lc.Client, name: str) -> ExportedStream:
+    """Read the description and the state of a stream. Raises LiftbridgeError."""
+    began = time.time_ns()
+    page = await client.cluster.export_stream(name, partial=True, all_state=True)
+    all_state = bool(page.description)
+    if all_state:
+        exported = ExportedStream(backup_pb2.Stream.FromString(page.description))
+    else:
+        exported = ExportedStream(await _describe_older(client, name, page))
+    exported.description.state_time = min(began, exported.description.state_time or began)
+    while True:
+        exported.problem = exported.problem or page.problem
+        exported.items += map(State.FromString, page.state)
+        exported.items += (_cursor_item(each) for each in page.cursors)
+        if not page.last:
+            return exported
+        page = await client.cluster.export_stream(name, after=page.last, partial=True, all_state=all_state)
+        if (
+            all_state
+            and backup_pb2.Stream.FromString(page.description).created != exported.description.created
+        ):
+            exported.problem = "the stream was replaced, or a server of an older version has taken over"
+            return exported
+
+
+async def _describe_older(client: lc.Client, name: str, page: StreamExport) -> backup_pb2.Stream:
+    """Return the description of a stream on a server that does not export one."""
+    description = backup_pb2.Stream(name=name, definition=page.definition, readonly=page.readonly)
+    description.created = (await client.stream(name)).creation_timestamp
+    with suppress(lc.PermissionDeniedError):  # the login of a mirror does not need this right
+        found = (await client.cluster.streams([name])).get(name)
+        if found is not None and found.settings is not None:
+            settings = stream_settings({each: getattr(found.settings, each) for each in SETTINGS})
+            description.in_effect = request_of_settings(settings).SerializeToString(deterministic=True)
+    return description
+
+
+def stream_settings(arguments: Mapping[str, object]) -> StreamSettings:
+    """Convert settings in the form of the arguments of `create_stream`."""
+    return StreamSettings(**{SETTINGS[name].field: value for name, value in requested(arguments).items()})
+
+
+def _cursor_item(cursor: StreamCursor | backup_pb2.Cursor) -> State:
+    return State(name=cursor.cursor_id, partition=cursor.partition, cursor=cursor.offset)
+
+
+# -- items -----------------------------------------------------------------------------------------------
+
+
+def by_key(items: Iterable[State]) -> dict[ItemKey, State]:
+    return {(item.WhichOneof("kind") or "", item.partition, item.name): item for item in items}
+
+
+def limited(items: Iterable[State], ends: Mapping[int, int]) -> list[State]:
+    """Return the items for a copy in which some partitions lack the offsets from their end on."""
+    result = []
+    for item in items:
+        kind = kind_of(item)
+        result.append(item if kind is None or item.partition not in ends else _copy(item))
+        if kind is not None and item.partition in ends:
+            kind.limit(result[-1], ends[item.partition])
+    return result
+
+
+def changes(before: Mapping[ItemKey, State], after: Mapping[ItemKey, State]) -> list[State]:
+    """Return the items whose import turns one state into another."""
+    found = [item for key, item in after.items() if before.get(key) != item]
+    for key in before.keys() - after.keys():
+        removal, kind = _copy(before[key]), kind_of(before[key])
+        if kind is not None and kind.clear(removal) and removal != before[key]:
+            found.append(removal)
+    return found
+
+
+def _copy(item: State) -> State:
+    copy = State()
+    copy.CopyFrom(item)
+    return copy
+
+
+def in_batches(items: Iterable[State], max_bytes: int) -> Iterator[list[State]]:
+    """Group items into batches of at most `max_bytes`. A larger queue is split into several items."""
+    batch, size = list[State](), 0
+    for whole in items:
+        for item in _split(whole, max_bytes):
+            if batch and size + item.ByteSize() > max_bytes:
+                yield batch
+                batch, size = [], 0
+            batch.append(item)
+            size += item.ByteSize()
+    if batch:
+        yield batch
+
+
+def _split(item: State, max_bytes: int) -> Iterator[State]:
+    if item.ByteSize() <= max_bytes or not item.HasField("queue"):
+        yield item
+        return
+    piece = _copy(item)
+    piece.queue.parts.clear()
+    empty, size = _copy(piece), 0
+    for name, part in sorted(item.queue.parts.items()):
+        if size and size + len(part) > max_bytes:
+            yield piece
+            piece, size = _copy(empty), 0
+            piece.queue.continues = True
+        piece.queue.parts[name] = part
+        size += len(name) + len(part)
+    yield piece
+
+
+# -- blocks ----------------------------------------------------------------------------------------------
+
+
+def state_blocks(stream: str, items: Sequence[State]) -> Iterator[backup_pb2.Block]:
+    """Yield the blocks that store items. Cursors keep the form that older programs read."""
+    for batch in in_batches((each for each in items if each.HasField("cursor")), PAGE_BYTES):
+        cursors = [
+            {"cursor_id": each.name, "partition": each.partition, "offset": each.cursor} for each in batch
+        ]
+        yield backup_pb2.Block(cursors={"stream": stream, "cursors": cursors})
+    for item in items:
+        if not item.HasField("cursor"):
+            yield backup_pb2.Block(states=backup_pb2.States(stream=stream, items=[item]))
+
+
+def items_in(block: backup_pb2.Block) -> tuple[str, Sequence[State]] | None:
+    """Return the stream and the items of a block of `state_blocks`. None for other blocks."""
+    if block.HasField("cursors"):
+        return block.cursors.stream, [_cursor_item(each) for each in block.cursors.cursors]
+    return (block.states.stream, block.states.items) if block.HasField("states") else None

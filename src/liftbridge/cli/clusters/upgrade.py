@@ -1,0 +1,76 @@
+"""`liftbridge cluster upgrade`: finishes or holds an upgrade, and describes it for `cluster status`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from liftbridge.cli.common.deferred import lc
+from liftbridge.cli.common.output import Output, listed, plain
+from liftbridge.cli.common.session import Parser, add_call
+
+if TYPE_CHECKING:
+    from liftbridge.client import BrokerStatus, UpgradeStatus
+
+
+def add_upgrade(actions: argparse._SubParsersAction[Parser]) -> None:
+    """Add the command to those of `liftbridge cluster`."""
+    upgrade = actions.add_parser("upgrade", help="finish an upgrade, or hold it to keep a rollback possible")
+    steps = upgrade.add_subparsers(metavar="ACTION", required=True)
+    add_call(steps.add_parser("finish", help="enable the new features now; rules out a rollback"), _finish)
+    add_call(steps.add_parser("hold", help="keep a rollback possible until `upgrade finish`"), _hold)
+
+
+async def _finish(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    output.document(upgrade_document(await client.cluster.finish_upgrade()))
+    output.line("The upgrade is finished: all features are on, and a rollback is not possible.")
+
+
+async def _hold(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    upgrade = await client.cluster.hold_upgrade()
+    output.document(upgrade_document(upgrade))
+    for line in describe_upgrade(upgrade):
+        output.line(line)
+
+
+def upgrade_document(upgrade: UpgradeStatus) -> dict[str, object]:
+    """Return the JSON form of an upgrade."""
+    finish_time = None if upgrade.finish_time is None else f"{upgrade.finish_time:%Y-%m-%dT%H:%M:%SZ}"
+    return asdict(upgrade) | {
+        "rollback_version": upgrade.rollback_version or None,
+        "finish_time": finish_time,
+    }
+
+
+def describe_versions(brokers: Sequence[BrokerStatus]) -> str:
+    """Return which servers run which release, as a sentence without its full stop."""
+    by_version: dict[str, list[str]] = {}
+    for broker in sorted(brokers, key=lambda broker: broker.id):
+        by_version.setdefault(plain(broker.version), []).append(broker.id)
+    if len(by_version) == 1:
+        subject = "The server runs" if len(brokers) == 1 else "All servers run"
+        return f"{subject} version {next(iter(by_version))}"
+    return "Versions: " + "; ".join(f"{version} on {listed(ids)}" for version, ids in by_version.items())
+
+
+def describe_upgrade(upgrade: UpgradeStatus) -> Iterator[str]:
+    """Yield sentences about an upgrade that is not finished."""
+    if upgrade.outdated:
+        verb = "runs" if len(upgrade.outdated) == 1 else "run"
+        yield f"An upgrade is under way: {listed(upgrade.outdated)} {verb} an older version than others."
+    if upgrade.rollback_version:
+        yield f"A rollback to version {plain(upgrade.rollback_version)} is still possible."
+    else:
+        yield "The upgrade is being finished, and a rollback is not possible."
+    if upgrade.held:
+        yield "The upgrade is held until `liftbridge cluster upgrade finish`."
+    elif upgrade.finish_time is not None and upgrade.rollback_version:
+        yield (
+            f"The upgrade finishes at {upgrade.finish_time:%Y-%m-%d %H:%M} UTC if all servers are running, "
+            "or when a client asks for a new feature. `liftbridge cluster upgrade finish` finishes it now, "
+            "and `liftbridge cluster upgrade hold` keeps it open."
+        )
+    if upgrade.disabled:
+        yield f"Off until the upgrade is finished: {plain('; '.join(upgrade.disabled))}."

@@ -1,0 +1,1 @@
+"""What all commands share: parsing, connecting, output and exit statuses."""

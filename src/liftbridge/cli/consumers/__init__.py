@@ -1,0 +1,1 @@
+"""The commands `group`, `cursor` and `queue`."""

@@ -1,0 +1,1 @@
+"""The command `log`, which works on log files."""

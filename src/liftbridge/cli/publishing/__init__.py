@@ -1,0 +1,1 @@
+"""The command `publish`, and its input formats."""

@@ -1,0 +1,104 @@
+"""Reads JSON for `liftbridge publish --input json`: an object per line, objects that take several lines, or
+an array of them.
+
+An array of any size needs little memory, because each object is taken as soon as it is complete. A value
+that cannot be completed any more is an error at once, also while more could come.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from typing import Any
+
+_BETWEEN = re.compile(r"\s*")
+_BETWEEN_ITEMS = re.compile(r"[\s,]*")
+_CUT = 16
+"""Characters that may be missing their end: of a word such as `false`, or of an escape in a text."""
+_PATIENT = 4 << 20
+"""A value that is longer is tried again only when twice as much has come, so that the time stays linear."""
+
+
+class JsonReader:
+    """Takes values out of the chunks of a file, which is UTF-8."""
+
+    def __init__(self) -> None:
+        self._decoder = codecs.getincrementaldecoder("utf-8")()
+        self._decode = json.JSONDecoder().raw_decode
+        self._parts: list[str] = []
+        self._size = 0
+        self._wanted = 0
+        self._line = 1
+        self._begun = False
+        self._in_array = False
+
+    def feed(self, chunk: bytes, *, last: bool) -> list[tuple[int, Any]]:
+        """The next values, each with the number of its line. The last one may be a ValueError: nothing
+        follows."""
+        wrong: ValueError | None = None
+        try:
+            text = self._decoder.decode(chunk, last)
+        except UnicodeDecodeError as error:
+            text, wrong = error.object[: error.start].decode(), error
+        self._parts.append(text)
+        self._size += len(text)
+        if self._size < self._wanted and not last and wrong is None:
+            return []
+        return self._values("".join(self._parts), last=last, wrong=wrong)
+
+    def _values(self, text: str, *, last: bool, wrong: ValueError | None) -> list[tuple[int, Any]]:
+        found: list[tuple[int, Any]] = []
+        position = 0
+        while True:
+            start = self._skip(text, position)
+            self._line += text.count("\n", position, start)
+            position = start
+            if position == len(text):
+                if wrong is None and last and self._in_array:
+                    wrong = ValueError("the array has no end: the input is cut off")
+                break
+            try:
+                value, end = self._decode(text, position)
+            except json.JSONDecodeError as error:
+                if last or not _may_be_cut(text, error):
+                    wrong = wrong or ValueError(f"{error.msg}, at {text[error.pos : error.pos + _CUT]!r}")
+                break
+            except RecursionError:
+                wrong = ValueError("it is nested too deeply")
+                break
+            found.append((self._line, value))
+            self._line += text.count("\n", position, end)
+            position = end
+        if wrong is not None:
+            found.append((self._line, wrong))
+        rest = text[position:]
+        self._parts, self._size = [rest], len(rest)
+        self._wanted = 2 * len(rest) if len(rest) > _PATIENT else 0
+        return found
+
+    def _skip(self, text: str, position: int) -> int:
+        """Pass over what stands between values, and over the brackets of an array."""
+        while True:
+            found = (_BETWEEN_ITEMS if self._in_array else _BETWEEN).match(text, position)
+            assert found is not None, "it matches nothing, too"
+            position = found.end()
+            if position < len(text) and text[position] == "[" and not self._begun:
+                self._in_array = True
+            elif position < len(text) and text[position] == "]" and self._in_array:
+                self._in_array = False
+            else:
+                self._begun = self._begun or position < len(text)
+                return position
+            self._begun = True
+            position += 1
+
+
+def _may_be_cut(text: str, error: json.JSONDecodeError) -> bool:
+    """Whether a value is wrong only because the rest of it has not come yet."""
+    if error.msg.startswith("Invalid control character"):
+        return False
+    rest = text[error.pos :]
+    if not rest.strip() or error.msg.startswith("Unterminated string"):
+        return True
+    return len(rest) < _CUT and "\n" not in rest

@@ -1,0 +1,1 @@
+"""Commands that read messages: `subscribe`, `get`, `events`, `explain` and `table`."""

@@ -1,0 +1,1 @@
+"""Commands that start or prepare servers, the console and the simulator."""

@@ -1,0 +1,158 @@
+"""Runs a server in the foreground, for `liftbridge [flags]` and `liftbridge dev`.
+
+A failed start prints one line on standard error and exits with status 1. A service manager that has started
+the server is notified of its state (`broker/obs/notify.py`).
+
+When the journal of systemd reads standard error, that line has the priority of an error, and a failure that
+only the operator can correct exits with status 2, so that the unit does not restart the server in vain.
+"""
+
+from __future__ import annotations
+
+import errno
+import gc
+import logging
+import os
+import sys
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from liftbridge.broker.app import Addresses, Server, run_until_signal
+from liftbridge.broker.cluster.bootstrap import NotAcceptedError as NotTakenError
+from liftbridge.broker.config import Config, ConfigError
+from liftbridge.broker.config.written_values import suspicions
+from liftbridge.broker.datadir.identity import DataDirectoryError
+from liftbridge.broker.internal_streams.creation import InternalStreamError
+from liftbridge.broker.lifecycle import Lifecycle
+from liftbridge.broker.metadata.controller import ControllerStartError
+from liftbridge.broker.metadata.initial_journal import BootstrapError as FoundingError
+from liftbridge.broker.obs import logs, notify
+from liftbridge.broker.obs.endpoint import Endpoint
+from liftbridge.broker.parts import Parts, ServerStartError, background
+from liftbridge.cli.common.exits import Exit
+from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
+from liftbridge.util.launcher import Ready
+from liftbridge.util.printable import printable
+from liftbridge.util.urls import hide_users
+
+if sys.version_info < (3, 11):
+    from exceptiongroup import BaseExceptionGroup
+
+START_ERRORS = (
+    ConfigError,
+    ServerStartError,
+    DataDirectoryError,
+    ControllerStartError,
+    FoundingError,
+    EmbeddedNatsError,
+    InternalStreamError,
+)
+_PERMANENT_ERRORS = (ConfigError, EmbeddedNatsConfigError, DataDirectoryError)
+_PERMANENT_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
+
+
+def run_server(
+    configure: Callable[[], Config],
+    *,
+    embedded_host: str | None = None,
+    embedded_port: int | None = None,
+    started: Callable[[Addresses], None] = lambda addresses: None,
+) -> int:
+    """Run a server in the foreground until a signal ends it; returns the exit status."""
+
+    def run() -> None:
+        config = configure()
+        logs.setup(
+            config.logging.level,
+            form=config.logging.format,
+            recovery=config.logging.recovery,
+            raft=config.logging.raft,
+            nats=config.logging.nats,
+        )
+        for warning in (*config.warnings, *suspicions(config, os.environ)):
+            logging.getLogger("liftbridge").warning("%s", warning)
+        notifier = notify.from_environment(os.environ)
+
+        def observe(parts: Parts) -> Callable[..., Awaitable[None]]:
+            if notifier is not None:
+                notifier.reasons = parts.unready
+            return Endpoint(parts, os.environ.get("LIFTBRIDGE_READY_URL_FILE")).run
+
+        server = Server(
+            config,
+            embedded_host=embedded_host,
+            embedded_port=embedded_port,
+            observe=observe,
+            lifecycle=Lifecycle(None if notifier is None else notifier.enter),
+        )
+
+        def up(addresses: Addresses) -> None:
+            # What is there now stays: it need not be looked through by every full collection.
+            gc.collect()
+            gc.freeze()
+            if notifier is not None:
+                nats = tuple(map(hide_users, addresses.nats))
+                notifier.announce(Ready(addresses.grpc_host, addresses.grpc_port, nats))
+            started(addresses)
+
+        async def serve() -> None:
+            async with background() as notifying:
+                if notifier is not None:
+                    notifying.start_soon(notifier.run)
+                await run_until_signal(server, up)
+
+        trio.run(serve)
+
+    return status_of(run)
+
+
+def status_of(run: Callable[[], None]) -> int:
+    """Run a server, or several; returns the exit status, after saying why if they did not start."""
+    try:
+        run()
+    except (*START_ERRORS, BaseExceptionGroup) as error:
+        reason = _start_error(error)
+        if reason is None:
+            _tell_defects(error)
+            if logs.is_json():
+                return Exit.FAILED  # the traceback of Python would be no object
+            raise
+        under_systemd = logs.is_journal(sys.stderr)
+        if logs.is_json():
+            logging.getLogger("liftbridge").critical("%s", reason)
+        else:
+            priority = logs.journal_prefix(logging.CRITICAL) if under_systemd else ""
+            print(f"{priority}liftbridge: {printable(str(reason))}", file=sys.stderr)
+        if isinstance(reason, NotTakenError):
+            return Exit.NOT_TAKEN
+        return Exit.USAGE if under_systemd and _is_permanent(reason) else Exit.FAILED
+    return Exit.OK
+
+
+def _is_permanent(error: BaseException) -> bool:
+    """Whether a start will fail again until somebody corrects the configuration or the files that it names.
+
+    A busy port, a missing address, a full disk and trouble with other servers may pass without that.
+    """
+    cause = error.__cause__
+    if isinstance(cause, OSError) and not isinstance(error, ConfigError):
+        return cause.errno in _PERMANENT_ERRNOS
+    return isinstance(error, _PERMANENT_ERRORS) or isinstance(cause, ConfigError)
+
+
+def _tell_defects(error: BaseException) -> None:
+    """Log each exception of a group by itself: a traceback of the tree of tasks ends before it gets there."""
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            _tell_defects(inner)
+    else:
+        logging.getLogger("liftbridge").critical("the server has failed", exc_info=error)
+
+
+def _start_error(error: BaseException) -> BaseException | None:
+    """The start-up error in an exception, or None when there is something else in it."""
+    if isinstance(error, BaseExceptionGroup):
+        found = [_start_error(inner) for inner in error.exceptions]
+        return None if None in found else found[0]
+    return error if isinstance(error, START_ERRORS) else None

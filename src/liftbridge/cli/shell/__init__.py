@@ -1,0 +1,1 @@
+"""The commands `cheat`, `completion` and `context`."""

@@ -1,0 +1,1 @@
+"""The commands `stream` and `top`."""

@@ -1,0 +1,256 @@
+"""`liftbridge stream`: creates, lists, deletes, pauses and resumes streams, and makes them readonly.
+
+`stream_info.py` shows a stream, `stream_changes.py` edits and purges one, and `stream_copy.py` copies one.
+
+The API has no call that resumes a partition. But a subscription can request it, without writing to the log.
+So `resume` opens a subscription at the end of the partition, and closes it when it is active.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from liftbridge.cli.common.deferred import lc
+from liftbridge.cli.common.exits import CommandError, Exit
+from liftbridge.cli.common.output import Output, plain, time_as_text
+from liftbridge.cli.common.session import (
+    Parser,
+    add_call,
+    add_connection,
+    add_partitions,
+    completes,
+    confirm,
+    run,
+)
+from liftbridge.cli.common.values import argument, subject_list, whole
+from liftbridge.cli.publishing.publish_again import add_publish_again
+from liftbridge.cli.streams.changes import add_edit, add_purge, edit, purge_command
+from liftbridge.cli.streams.contents import (
+    Partition,
+    count_cell,
+    fetch,
+    offset_count,
+    partitions_of,
+    problem_of,
+    state_of,
+)
+from liftbridge.cli.streams.erasure import add_delete_message
+from liftbridge.cli.streams.info import more_subjects, show
+from liftbridge.cli.streams.readers import show_readers
+from liftbridge.cli.streams.settings import CREATABLE, add_settings
+from liftbridge.cli.transfer.stream_copy import add_copy
+from liftbridge.util.words import RESERVED_NAMES
+
+
+def parser() -> argparse.ArgumentParser:
+    top = Parser(prog="liftbridge stream", description="Create, look at and change streams.")
+    actions = top.add_subparsers(metavar="ACTION", required=True)
+    _add_create(actions.add_parser("create", help="create a stream on NATS subjects"))
+
+    listing = actions.add_parser("list", help="list the streams")
+    listing.add_argument("--all", action="store_true", help="the server's own streams, too")
+    add_call(listing, _list)
+
+    info = actions.add_parser("info", help="show a stream, its settings and its partitions")
+    _add_name(info)
+    add_call(info, show)
+
+    readers = actions.add_parser("readers", help="show who reads a stream, in each partition")
+    _add_name(readers)
+    add_partitions(readers)
+    add_call(readers, show_readers)
+
+    change = actions.add_parser("edit", help="change settings and subjects of a stream")
+    _add_name(change)
+    add_edit(change)
+    add_call(change, edit)
+
+    clear = actions.add_parser("purge", help="remove the oldest messages of a stream, or all")
+    _add_name(clear)
+    add_partitions(clear)
+    add_purge(clear)
+    clear.set_defaults(run=purge_command)
+    add_connection(clear)
+
+    erase = actions.add_parser("delete-message", help="erase messages on all replicas")
+    _add_name(erase)
+    add_delete_message(erase)
+
+    add_copy(actions.add_parser("copy", help="copy a stream with its offsets, also to another cluster"))
+
+    again = actions.add_parser("publish-again", help="publish a stored message as a new one")
+    _add_name(again)
+    add_publish_again(again)
+
+    delete = actions.add_parser("delete", help="delete a stream and its messages")
+    _add_name(delete)
+    delete.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    delete.set_defaults(run=_delete_command)
+    add_connection(delete)
+
+    pause = actions.add_parser(
+        "pause", help="record nothing until a publish, a subscription or a worker resumes it"
+    )
+    _add_name(pause)
+    add_partitions(pause)
+    pause.add_argument(
+        "--resume-all", action="store_true", help="a publish to one partition resumes all that are paused"
+    )
+    add_call(pause, _pause)
+
+    resume = actions.add_parser("resume", help="resume what is paused")
+    _add_name(resume)
+    add_partitions(resume)
+    add_call(resume, _resume)
+
+    readonly = actions.add_parser("readonly", help="refuse new messages")
+    _add_name(readonly)
+    add_partitions(readonly)
+    readonly.add_argument("--off", action="store_true", help="accept messages again")
+    add_call(readonly, _readonly)
+    return top
+
+
+def _add_create(create: argparse.ArgumentParser) -> None:
+    create.add_argument("name")
+    create.add_argument(
+        "--subject",
+        action="extend",
+        type=argument(subject_list),
+        help="NATS subject to record, wildcards allowed; may be repeated (default: the name)",
+    )
+    create.add_argument("--partitions", type=whole(1), default=1, metavar="N", help="(default: 1)")
+    create.add_argument(
+        "--replication-factor",
+        type=whole(-1),
+        default=1,
+        metavar="N",
+        help="copies, -1 for one on every server",
+    )
+    create.add_argument("--group", default="", help="load-balance group (NATS queue group)")
+    create.add_argument(
+        "--if-not-exists",
+        action="store_true",
+        help="an existing stream is no error, unless it lacks a subject; it stays as it is",
+    )
+    add_settings(create, text="What is left out is as the server has it.", create=True)
+    add_call(create, _create)
+
+
+def _add_name(action: argparse.ArgumentParser) -> None:
+    completes(action.add_argument("name", help="name of the stream"), "stream")
+
+
+async def _create(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    subjects = list(dict.fromkeys(options.subject or [options.name]))
+    created = await client.create_stream(
+        options.name,
+        subjects,
+        partitions=options.partitions,
+        replication_factor=options.replication_factor,
+        group=options.group,
+        exist_ok=options.if_not_exists,
+        **{name: getattr(options, name) for name in CREATABLE},
+    )
+    partitions = options.partitions
+    if not created:
+        info = await client.stream(options.name)
+        subjects, partitions = list(info.subjects), len(info.partitions)
+    listed = plain(", ".join(subjects))
+    output.result(
+        f"stream {plain(options.name)} {'' if created else 'exists and '}records {listed}",
+        {"stream": options.name, "subject": subjects[0], "partitions": partitions}
+        | more_subjects(subjects)
+        | ({"created": created} if options.if_not_exists else {}),
+    )
+
+
+async def _list(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    found = (await client.metadata()).streams.values()
+    streams = sorted(
+        (info for info in found if options.all or info.name not in RESERVED_NAMES), key=lambda info: info.name
+    )
+    contents = await fetch(client)
+    documents = [_document(info, partitions_of(info, contents)) for info in streams]
+    for info, document in zip(streams, documents, strict=True):
+        output.document(document | more_subjects(info.subjects))
+        document["subject"] = ",".join(info.subjects)
+    headings = ("STREAM", "SUBJECT", "PARTITIONS", "OFFSETS", "STATE", "CREATED", "PROBLEM")
+    texts: dict[str, Callable[[Any], object]] = {
+        "messages": count_cell,
+        "created": time_as_text,
+        "problem": lambda text: text or "-",
+    }
+    rows = [[texts.get(name, str)(value) for name, value in each.items()] for each in documents]
+    output.table(headings, rows, "There are no streams; `liftbridge stream create NAME` makes one.")
+
+
+def _document(info: lc.StreamInfo, partitions: list[Partition]) -> dict[str, Any]:
+    """A stream in the list, as JSON. The columns for people have the same order."""
+    return {
+        "stream": info.name,
+        "subject": info.subject,
+        "partitions": len(partitions),
+        "messages": offset_count(partitions),
+        "state": state_of(partitions),
+        "created": info.creation_timestamp,
+        "problem": problem_of(partitions) or None,
+    }
+
+
+def _delete_command(options: argparse.Namespace) -> int:
+    refusal = confirm(options, f"Delete stream {plain(options.name)} and all its messages?", "deleted")
+    return run(options, _delete, short=True) if refusal is None else refusal
+
+
+async def _delete(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    await client.delete_stream(options.name)
+    output.result(f"stream {plain(options.name)} is deleted", {"stream": options.name, "deleted": True})
+
+
+async def _pause(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    await client.pause_stream(options.name, options.partition, resume_all=options.resume_all)
+    output.result(f"{_what(options)} paused", _changed(options, paused=True))
+    with suppress(lc.RpcError):  # the server may have no queues, or the client no right to see them
+        for queue in await client.cluster.queues(options.name):
+            command = shlex.join(("liftbridge", "queue", "pause", queue.stream, "--group", queue.group))
+            output.note(
+                f"a worker of queue {queue.group!r} undoes this pause at once; `{command}` stops its jobs"
+            )
+
+
+async def _resume(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    info = await client.stream(options.name)
+    wanted = options.partition or sorted(info.partitions)
+    for number in wanted:
+        if number not in info.partitions:
+            text = f"stream {options.name!r} has no partition {number}; `liftbridge stream info` shows them"
+            raise CommandError(text, Exit.NOT_FOUND)
+    paused = [number for number in wanted if info.partitions[number].paused]
+    for number in paused:
+        async with client.subscribe(options.name, number, start="new", resume=True):
+            pass
+    text = f"{_what(options)} resumed" if paused else f"nothing of stream {plain(options.name)} was paused"
+    output.result(text, {"stream": options.name, "partitions": wanted, "resumed": paused})
+
+
+async def _readonly(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    await client.set_readonly(options.name, options.partition, readonly=not options.off)
+    text = f"{_what(options)} {'writable' if options.off else 'read-only'}"
+    output.result(text, _changed(options, readonly=not options.off))
+
+
+def _what(options: argparse.Namespace) -> str:
+    if not options.partition:
+        return f"stream {plain(options.name)} is"
+    numbers = ", ".join(str(number) for number in options.partition)
+    verb = "s {} of stream {} are" if len(options.partition) > 1 else " {} of stream {} is"
+    return "partition" + verb.format(numbers, plain(options.name))
+
+
+def _changed(options: argparse.Namespace, **state: bool) -> dict[str, object]:
+    return {"stream": options.name, "partitions": options.partition or "all", **state}

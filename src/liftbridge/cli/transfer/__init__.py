@@ -1,0 +1,1 @@
+"""Commands that copy streams: `backup`, `restore`, `mirror`, `import` and `stream copy`."""

@@ -1,0 +1,64 @@
+"""What all parts of `client.cluster` share: the call to the service for operators, and `Problem`."""
+
+from __future__ import annotations
+
+from collections.abc import MutableSequence
+from dataclasses import dataclass, fields
+from typing import Any, TypeVar
+
+from liftbridge.client._connections.routing import Router
+from liftbridge.client.options import Options
+from liftbridge.proto import cluster_pb2
+
+T = TypeVar("T")
+
+SERVICE = "/liftbridge.cluster.Cluster/"
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """A reason why a server or a partition does not work fully."""
+
+    cause: str
+    """A name for programs, such as `disk_full`. Later versions may add names."""
+    reason: str
+    """An explanation for people."""
+    advice: str = ""
+    """What the operator should do; empty if the problem ends by itself."""
+    stores: bool = False
+    """Whether messages are still stored."""
+    reads: bool = False
+    """Whether stored messages can still be read."""
+    since: int = 0
+    """Start of the problem in ns since the epoch; 0 if unknown."""
+    broker: str = ""
+    """Id of the server that reports the problem."""
+
+    def __str__(self) -> str:
+        return f"{self.reason}; {self.advice}" if self.advice else self.reason
+
+
+def value_of(kind: type[T], message: Any, **translated: Any) -> T:
+    """Make a dataclass of a message. Fields have the same names in both, except for those `translated`."""
+    same = {each.name for each in fields(kind)} - translated.keys()  # type: ignore[arg-type]
+    values = {name: getattr(message, name) for name in same}
+    lists = {name: tuple(value) for name, value in values.items() if isinstance(value, MutableSequence)}
+    return kind(**values | lists | translated)
+
+
+def problems_of(found: Any) -> tuple[Problem, ...]:
+    return tuple(value_of(Problem, problem) for problem in found.problems)
+
+
+class OperatorCalls:
+    """Makes the calls of one client."""
+
+    def __init__(self, router: Router, options: Options) -> None:
+        self._router = router
+        self._options = options
+
+    async def _call(self, method: str, request: Any, timeout: float | None) -> Any:
+        """Send a request to any server, and decode the response."""
+        payload = request.SerializeToString()
+        raw = await self._router.call(SERVICE + method, payload, timeout or self._options.timeout)
+        return getattr(cluster_pb2, f"{method}Response").FromString(raw)

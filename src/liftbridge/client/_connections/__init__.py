@@ -1,0 +1,1 @@
+"""Connections to servers, and the choice of a server for each call."""

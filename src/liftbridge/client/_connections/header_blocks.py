@@ -1,0 +1,102 @@
+"""The header blocks of gRPC calls: encodes those of requests, and decodes and interprets those of responses.
+
+Most calls have the same blocks, and HPACK in Python takes longer than the rest of a call. So blocks are kept.
+
+Invariant: a decoded block is used again only while the table of the decoder stays the same.
+"""
+
+from __future__ import annotations
+
+import urllib.parse
+from functools import lru_cache
+
+from hpack import Decoder, HPACKError
+
+from liftbridge import __version__
+from liftbridge.client._connections.proxies import http_error
+from liftbridge.client.errors import RpcError, StatusCode, from_status
+from liftbridge.protocol import http2, reasons
+from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
+
+_MOST_DECODED = 16
+
+_REGULAR_HEADERS = (
+    http2.literal("te", "trailers")
+    + http2.literal("content-type", "application/grpc")
+    + http2.literal("user-agent", f"liftbridge-python {__version__}")
+)
+
+NO_TABLE = b"\x20"
+"""Begins a header block, and says that no dynamic table is used. Required once the peer has made the table
+smaller (RFC 7541, 4.2)."""
+
+
+class BlockDecoder:
+    """Decodes the header blocks of one connection, in their order."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._decoder = Decoder(max_header_list_size=max_bytes)
+        self._decoded: dict[bytes, dict[str, str]] = {}
+
+    def decode(self, block: bytes) -> dict[str, str]:
+        """Return the headers of a block. Raises ConnectionFailure."""
+        if (known := self._decoded.get(block)) is not None:
+            return known.copy()
+        before = self._table()
+        try:
+            headers = dict(self._decoder.decode(block))
+        except (HPACKError, IndexError, TypeError, ValueError) as error:
+            text = f"headers cannot be decoded: {error}"
+            raise ConnectionFailure(ErrorCode.COMPRESSION_ERROR, text) from None
+        if self._table() != before or len(self._decoded) >= _MOST_DECODED:
+            self._decoded.clear()
+        else:
+            self._decoded[block] = headers.copy()
+        return headers
+
+    def _table(self) -> object:
+        table = self._decoder.header_table
+        return table.maxsize, tuple(table.dynamic_entries)
+
+
+@lru_cache(maxsize=64)
+def method_headers(method: str, timeout: float | None) -> bytes:
+    """Return the path of a call, and the regular headers that every call has."""
+    block = http2.literal(":path", method if method.startswith("/") else f"/proto.API/{method}")
+    if timeout is not None:
+        block += http2.literal("grpc-timeout", _timeout(timeout))
+    return block + _REGULAR_HEADERS
+
+
+def _timeout(seconds: float) -> str:
+    """A grpc-timeout: at most eight digits and a unit. Never 0, which would be over before it began."""
+    milliseconds = max(1, round(seconds * 1000))
+    return f"{milliseconds}m" if milliseconds < 100_000_000 else f"{min(round(seconds), 99_999_999)}S"
+
+
+def is_grpc(headers: dict[str, str]) -> bool:
+    """Whether a response comes from a gRPC server."""
+    return headers.get("content-type", "").startswith("application/grpc")
+
+
+def status_error(
+    head: dict[str, str], trailers: dict[str, str], *, streaming: bool = False
+) -> RpcError | None:
+    """What the end of a response means, None for OK. `streaming` calls last until the client ends them."""
+    text = urllib.parse.unquote(trailers.get("grpc-message", ""))
+    status = trailers.get("grpc-status", "")
+    if status.isdecimal():
+        number = int(status)
+        if number == 0:
+            return None
+        if number > StatusCode.UNAUTHENTICATED:
+            return from_status(StatusCode.UNKNOWN, f"unknown gRPC status {number}: {text}")
+        return from_status(
+            StatusCode(number),
+            text,
+            may_have_run=http2.NOT_RUN not in trailers,
+            reason=trailers.get(reasons.TRAILER, ""),
+        )
+    if head.get(":status", "200") != "200" or not is_grpc(head):
+        return http_error(head.get(":status", "none"), head.get("content-type"), streaming=streaming)
+    return from_status(StatusCode.INTERNAL, "the response ends without a status")

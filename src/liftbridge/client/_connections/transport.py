@@ -1,0 +1,217 @@
+"""The bytes of one connection: a non-blocking socket, its optional TLS session, and its send buffer.
+
+The streams of anyio pass several checkpoints for each read and write, and twice as many with TLS, which costs
+more than a small message does. So this module uses the socket itself and asks the event loop only to wait.
+TLS adds encryption to the same path.
+
+Invariants:
+- Bytes are encrypted and sent in the order in which they were written.
+- After `take` has raised, it is not called again.
+- The socket is closed only when nothing waits for it.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Protocol
+
+import anyio
+
+from liftbridge.client._util.background import call_when_readable, protected
+from liftbridge.client._util.wakeups import Wakeup
+
+# Python allocates the whole size for each read, and malloc maps a large block anew each time. So a read is
+# large only after a full one.
+_SMALL_READ = 64 * 1024
+_LARGE_READ = 256 * 1024
+_TLS_RECORD = 16 * 1024
+_NEXT_ADDRESS_DELAY = 0.25  # as RFC 8305 recommends
+
+
+class Transport(Protocol):
+    """What a `Connection` needs. Servers have their own implementation for links between them."""
+
+    @property
+    def unsent(self) -> int:
+        """The number of bytes that wait for the socket."""
+
+    def write(self, data: bytes) -> None:
+        """Send bytes soon. It never blocks, and `run` reports its errors."""
+
+    async def run(self, take: Callable[[bytes], None], on_sent: Callable[[], None]) -> None:
+        """Pass what arrives to `take`, and call `on_sent` when `unsent` has fallen; both may run outside of a
+        task. Returns when the peer closes the connection. Raises OSError, and what `take` raises."""
+
+    def close(self) -> None:
+        """Close the socket, before or after `run`."""
+
+
+class SocketTransport:
+    """The `Transport` of a connected, non-blocking socket."""
+
+    def __init__(self, connected: socket.socket) -> None:
+        self.socket = connected
+        self.tls: ssl.SSLObject | None = None
+        self.unsent = 0
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._queued: list[bytes] = []
+        self._has_queued = Wakeup()
+        self._read_size = _SMALL_READ
+        self._ended = anyio.Event()
+        self._failure: BaseException | None = None
+
+    async def start_tls(self, context: ssl.SSLContext, host: str) -> None:
+        """Do the handshake, whose last bytes go out with the first write. Raises OSError."""
+        self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                return self.tls.do_handshake()
+            await self._send(self._outgoing.read())
+            await anyio.wait_readable(self.socket)
+            with suppress(BlockingIOError):
+                if not self._incoming.write(self.socket.recv(_SMALL_READ)):
+                    raise ConnectionError("the server has closed the connection during the TLS handshake")
+
+    async def run(self, take: Callable[[bytes], None], on_sent: Callable[[], None]) -> None:
+        """See `Transport`."""
+        self._take = take
+        if self._incoming.pending:  # it came with the handshake
+            self._decrypt()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(protected(call_when_readable), self.socket, self._read)
+            tasks.start_soon(protected(self._write), on_sent)
+            await self._ended.wait()
+            tasks.cancel_scope.cancel()
+        if self._failure is not None:
+            raise self._failure
+
+    def close(self) -> None:
+        """See `Transport`."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_WR)  # a forked process may have the socket too
+        self.socket.close()
+
+    def _end(self, failure: BaseException | None = None) -> None:
+        if not self._ended.is_set():
+            self._failure = failure
+            self._ended.set()
+
+    def _read(self) -> None:
+        if self._ended.is_set():
+            return
+        try:
+            received = self.socket.recv(self._read_size)
+            self._read_size = _LARGE_READ if len(received) >= _SMALL_READ else _SMALL_READ
+            if not received:
+                self._end()
+            elif self.tls is None:
+                self._take(received)
+            else:
+                self._incoming.write(received)
+                self._decrypt()
+        except BlockingIOError:
+            pass
+        except BaseException as error:  # asyncio would log it and continue
+            self._end(error)
+
+    def _decrypt(self) -> None:
+        assert self.tls is not None
+        records = []
+        try:
+            while self._incoming.pending:
+                if not (record := self.tls.read(_TLS_RECORD)):
+                    return self._end()
+                records.append(record)
+        except ssl.SSLWantReadError:
+            pass
+        finally:  # what came before an alert counts
+            if records:
+                self._take(b"".join(records))
+
+    def write(self, data: bytes) -> None:
+        """See `Transport`."""
+        self._queued.append(data)
+        self.unsent += len(data)
+        self._has_queued.wake()
+
+    def _encrypted(self, data: bytes) -> bytes:
+        if self.tls is None:
+            return data
+        position = 0
+        while position < len(data):
+            position += self.tls.write(memoryview(data)[position:])
+        return self._outgoing.read()
+
+    async def _send(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            try:
+                rest = rest[self.socket.send(rest) :]
+            except BlockingIOError:
+                await anyio.wait_writable(self.socket)
+
+    async def _write(self, on_sent: Callable[[], None]) -> None:
+        """Send all that tasks have written since the last time with one system call."""
+        try:
+            while True:
+                while not self._queued:
+                    await self._has_queued.wait()
+                data, self._queued = b"".join(self._queued), []
+                await self._send(self._encrypted(data))
+                self.unsent -= len(data)
+                on_sent()
+        except OSError as error:
+            self._read()  # the server may have said why, as it does when it refuses a certificate
+            self._end(error)
+
+
+async def connect_socket(host: str, port: int) -> socket.socket:
+    """Connect to the first address of a host that answers. Raises the OSError of the first that failed."""
+    try:
+        addresses = [str(ip_address(host))]
+    except ValueError:
+        addresses = [each[4][0] for each in await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+    opened: list[socket.socket] = []
+    errors: list[OSError] = []
+    connected: socket.socket | None = None
+
+    async def attempt(address: str, failed: anyio.Event) -> None:
+        nonlocal connected
+        try:
+            opened.append(candidate := socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))
+            await _connect(candidate, address, port)
+        except OSError as error:
+            errors.append(error)
+            failed.set()
+        else:
+            connected = candidate
+            tasks.cancel_scope.cancel()
+
+    try:
+        async with anyio.create_task_group() as tasks:
+            for address in addresses:
+                tasks.start_soon(protected(attempt), address, failed := anyio.Event())
+                with anyio.move_on_after(_NEXT_ADDRESS_DELAY):
+                    await failed.wait()
+        if connected is None:
+            raise errors[0]
+        opened.remove(connected)
+        return connected
+    finally:
+        for other in opened:
+            other.close()
+
+
+async def _connect(candidate: socket.socket, address: str, port: int) -> None:
+    candidate.setblocking(False)
+    candidate.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with suppress(BlockingIOError):
+        candidate.connect((address, port))
+    await anyio.wait_writable(candidate)
+    if code := candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(code, os.strerror(code))

@@ -1,0 +1,1 @@
+"""Publishing single messages and pipelines of messages."""

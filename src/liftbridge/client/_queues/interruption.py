@@ -1,0 +1,89 @@
+"""Raises an exception in a synchronous handler that has run out of time.
+
+The main thread gets a signal, which also ends most blocking system calls. Another thread, and any on Windows,
+gets an asynchronous exception, which Python raises only when the current call of C code returns. A greenlet
+of gevent is killed.
+
+Invariant: the exception is raised only within `Interrupter.call`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from types import FrameType
+from typing import TypeVar
+
+T = TypeVar("T")
+
+# Unlike SIGALRM, it is rarely used by programs and their libraries. Windows has neither.
+_SIGNAL: int = getattr(signal, "SIGVTALRM", 0)
+
+
+class HandlerInterrupted(BaseException):
+    """The timeout of the job or the grace period of the worker is over. `except Exception` lets it pass."""
+
+
+class Interrupter:
+    """Lets other threads interrupt the calls of the thread that has entered it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._calling = False
+        self._thread = 0
+        self._deliver: Callable[[], object] = self._set_asynchronous_exception
+
+    def __enter__(self) -> None:
+        self._thread = threading.get_ident()
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey is not None and monkey.is_module_patched("threading"):
+            gevent = sys.modules["gevent"]
+            self._deliver = partial(gevent.kill, gevent.getcurrent(), HandlerInterrupted)
+        elif threading.current_thread() is threading.main_thread() and (
+            _SIGNAL and signal.getsignal(_SIGNAL) is signal.SIG_DFL
+        ):
+            signal.signal(_SIGNAL, self._on_signal)
+            self._deliver = partial(os.kill, os.getpid(), _SIGNAL)
+
+    def __exit__(self, *_: object) -> None:
+        if _SIGNAL and signal.getsignal(_SIGNAL) == self._on_signal:
+            # Ignoring the signal discards a pending one, which would otherwise end the process.
+            signal.signal(_SIGNAL, signal.SIG_IGN)
+            signal.signal(_SIGNAL, signal.SIG_DFL)
+
+    def call(self, function: Callable[[T], object], argument: T) -> tuple[object, BaseException | None]:
+        """Return what a function has returned, and what it has raised."""
+        try:
+            try:
+                self._calling = True
+                return function(argument), None
+            finally:
+                self._end_call()
+        except BaseException as error:
+            self._calling = False  # the interruption may have hit `_end_call`
+            return None, error
+
+    def interrupt(self) -> None:
+        """Raise HandlerInterrupted in the current call, if there is one."""
+        with self._lock:
+            if self._calling:
+                self._deliver()
+
+    def _end_call(self) -> None:
+        with self._lock:
+            self._calling = False
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if self._calling and threading.get_ident() == self._thread:
+            raise HandlerInterrupted
+
+    def _set_asynchronous_exception(self) -> None:
+        import ctypes
+
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(
+            ctypes.c_ulong(self._thread), ctypes.py_object(HandlerInterrupted)
+        )

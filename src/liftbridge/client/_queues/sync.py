@@ -1,0 +1,164 @@
+"""Jobs, queues and `work` for `liftbridge.client.sync`.
+
+The client's thread keeps the leases, so a handler may block as it likes. With a concurrency of 1 the handler
+runs in the thread of the caller, where connections to databases and signals work as in any script.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import queue
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, suppress
+from datetime import timedelta
+from typing import Any
+
+from liftbridge.client._queues import jobs, methods
+from liftbridge.client._queues.holdings import Delivery
+from liftbridge.client._queues.intake import Intake
+from liftbridge.client._queues.outcomes import is_shutdown
+from liftbridge.client._queues.runners import NEEDS_ASYNC, ThreadRunner
+from liftbridge.client._queues.sigterm import SIGTERM
+from liftbridge.client._queues.working import Supervisor
+from liftbridge.client._sync.loop import EventLoop, Held
+from liftbridge.client._util.background import Background
+from liftbridge.client.errors import ClientClosedError
+
+
+class Job(jobs.JobFields):
+    """A message that this worker has to handle, as `liftbridge.client.Job` tells. Any thread may use it."""
+
+    __slots__ = ("_loop", "_original")
+
+    def __init__(self, loop: EventLoop, intake: Intake, delivery: Delivery) -> None:
+        self._loop = loop
+        self._delivery = delivery
+        self._original = jobs.Job(intake, delivery)
+
+    def done(self) -> None:
+        """Confirm the job. When this returns, no worker of the group gets it again."""
+        self._loop.run(self._original.done)
+
+    def retry(self, reason: str = "", *, after: float | timedelta | None = None) -> None:
+        """Let the job come again later: `after` so many seconds, or after a delay that doubles each time."""
+        self._loop.run(self._original.retry, reason, after=after)
+
+    def reject(self, reason: str = "") -> None:
+        """Make a dead letter of the job at once, because it can never succeed."""
+        self._loop.run(self._original.reject, reason)
+
+
+Handler = Callable[[Job], object]
+"""Does a job. Returning confirms it, and after an exception it comes again."""
+
+
+class Queue:
+    """The jobs that this worker gets; made by `Client.queue`. Any number of threads may iterate it.
+
+    Use it as `with client.queue(...) as jobs: for job in jobs: ...`.
+    """
+
+    _intake: Intake
+
+    def __init__(self, loop: EventLoop, block: AbstractAsyncContextManager[methods.Queue, Any]) -> None:
+        self._loop = loop
+        self._held = Held(loop, block)
+
+    def __enter__(self) -> Queue:
+        self._intake = self._held.open()._intake
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if not self._loop.forked:
+            with suppress(ClientClosedError):  # then it has ended, too
+                self._loop.call(
+                    self._intake.abandon, error, is_shutdown=error is not None and is_shutdown(error)
+                )
+                self._held.close(failed=False)
+        if self._intake.spans is not None:
+            self._intake.spans.leave()
+
+    def __iter__(self) -> Iterator[Job]:
+        return self
+
+    def __next__(self) -> Job:
+        if self._intake.spans is not None:
+            self._intake.spans.leave()
+        delivery = self._loop.run(self._intake.take)
+        if delivery is None:
+            raise StopIteration
+        return Job(self._loop, self._intake, delivery)
+
+    def stop(self) -> None:
+        """End the iteration. Started jobs can still be finished inside the block, or are given back."""
+        self._loop.call(self._intake.stop)
+
+
+def work(
+    jobs: Queue, handler: Handler, tasks: Background, *, concurrency: int, grace: float, timeout: float | None
+) -> None:
+    """Call a handler for each job until SIGTERM or Ctrl-C. Raises the error that has ended the worker."""
+    methods.check_handler(handler, concurrency, grace, timeout)
+    if inspect.iscoroutinefunction(handler):
+        raise TypeError(NEEDS_ASYNC)
+    with SIGTERM.caught(), jobs:
+        loop, intake = jobs._loop, jobs._intake
+        intake.timeout = timeout or math.inf
+        for_caller = _CallerThread(loop, intake)
+
+        def start_runner() -> ThreadRunner:
+            runner = ThreadRunner(loop, intake, lambda job: handler(Job(loop, intake, job)))
+            if concurrency == 1:
+                for_caller.submit(runner)
+            else:  # a daemon, because a handler that cannot be stopped must not keep the process alive
+                threading.Thread(target=runner.run, name="job", daemon=True).start()
+            return runner
+
+        supervisor = loop.call(Supervisor, intake, start_runner, concurrency, grace)
+        if concurrency == 1:
+            for_caller.run(supervisor, tasks)
+        else:
+            loop.run(supervisor.run, tasks)
+    if supervisor.failure is not None:
+        raise supervisor.failure
+
+
+class _CallerThread:
+    """Executes runners in the thread that has called `work`, with their supervisor in the event loop."""
+
+    def __init__(self, loop: EventLoop, intake: Intake) -> None:
+        self._loop = loop
+        self._intake = intake
+        self._submitted: queue.Queue[ThreadRunner | None] = queue.Queue()
+        self._newest: ThreadRunner | None = None
+
+    def submit(self, runner: ThreadRunner) -> None:
+        self._newest = runner
+        self._submitted.put(runner)
+
+    def run(self, supervisor: Supervisor, tasks: Background) -> None:
+        finished = threading.Event()
+
+        async def supervise() -> None:
+            try:
+                await supervisor.run(tasks)
+            finally:
+                finished.set()
+                self._submitted.put(None)
+
+        self._loop.call(tasks.start_soon, supervise)
+        try:
+            while (runner := self._submitted.get()) is not None:
+                runner.run()
+        finally:
+            with suppress(ClientClosedError):
+                self._loop.call(self._stop)
+                finished.wait()
+
+    def _stop(self) -> None:
+        """After Ctrl-C, the supervisor must not wait for a runner that will never be executed."""
+        self._intake.stop()
+        if self._newest is not None:
+            self._newest.ended.set()

@@ -1,0 +1,1 @@
+"""Checks and lookups for creating and identifying streams."""

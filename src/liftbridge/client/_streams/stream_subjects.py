@@ -1,0 +1,64 @@
+"""Puts the subjects of a stream into requests, so that no server leaves some out without a word.
+
+Servers that know only one subject skip the fields for the others. So a request for a stream with several has
+all of them in `moreSubjects`, and none in `subject`. Those servers refuse it.
+
+Tests: tests/system/server/test_server_subjects.py, tests/system/clustering/test_several_subjects.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from liftbridge.client.errors import InvalidArgumentError, Reason, StatusCode, UnsupportedError
+from liftbridge.proto import api_pb2, cluster_pb2
+
+_ONLY_ONE = "this server knows only streams with one subject"
+
+
+def subjects_of(given: str | Sequence[str]) -> list[str]:
+    """Return the different subjects of an argument."""
+    return [given] if isinstance(given, str) else list(dict.fromkeys(given))
+
+
+def put_subjects(request: api_pb2.CreateStreamRequest, subjects: Sequence[str]) -> None:
+    """Replace the subjects of a request."""
+    one = len(subjects) == 1
+    request.subject = subjects[0] if one else ""
+    request.moreSubjects[:] = () if one else subjects
+
+
+@contextmanager
+def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
+    """Raise UnsupportedError if a server has seen none of the subjects of a request."""
+    try:
+        yield
+    except InvalidArgumentError as error:
+        if request.moreSubjects and request.moreSubjects[0] and error.reason == Reason.SUBJECT_MISSING:
+            raise UnsupportedError(StatusCode.UNIMPLEMENTED, _ONLY_ONE) from error
+        raise
+
+
+@contextmanager
+def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
+    """Raise UnsupportedError if a server has found nothing to change in an edit of subjects."""
+    try:
+        yield
+    except InvalidArgumentError as error:
+        if (request.add_subjects or request.remove_subjects) and error.reason == Reason.NOTHING_TO_CHANGE:
+            raise UnsupportedError(StatusCode.UNIMPLEMENTED, _ONLY_ONE) from error
+        raise
+
+
+def check_edited(request: cluster_pb2.EditStreamRequest, response: cluster_pb2.EditStreamResponse) -> None:
+    """Raise UnsupportedError if a server has changed only the settings of a request."""
+    if (request.add_subjects or request.remove_subjects) and not response.subjects:
+        raise UnsupportedError(StatusCode.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
+
+
+def log_warnings(response: api_pb2.CreateStreamResponse | cluster_pb2.EditStreamResponse) -> None:
+    """Log what the server has noticed about the subjects of a stream."""
+    for warning in response.warnings:
+        logging.getLogger("liftbridge.client").warning("%s", warning)

@@ -1,0 +1,1 @@
+"""Subscriptions to partitions and to whole streams."""

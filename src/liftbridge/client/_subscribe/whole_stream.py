@@ -1,0 +1,171 @@
+"""All partitions of a stream as one subscription: `subscribe(..., all_partitions=True)`.
+
+A task reads each partition with a `Subscription` of its own, and puts what arrives into one queue.
+
+Invariants:
+- Messages of one partition come in the order of their offsets. Between partitions there is no order.
+- A task puts the next messages into the queue only when its last ones were taken. So a slow reader delays all
+  partitions, and memory holds a few batches of each at most.
+- Entering waits until all partitions are live, so `start="new"` misses nothing.
+- Partitions that are added later are read from their first message.
+- What has arrived is returned before the error of a partition is raised, which ends all of them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from types import TracebackType
+
+import anyio
+import anyio.abc
+import anyio.lowlevel
+
+from liftbridge.client._connections.routing import Router
+from liftbridge.client._subscribe.partition_watch import PartitionWatch
+from liftbridge.client._subscribe.subscription import OnGap, Subscription, Wanted, is_empty_range
+from liftbridge.client._util.background import Job, protected
+from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
+from liftbridge.client.options import Options
+from liftbridge.client.values import Gap, Message, Progress, StreamInfo
+
+
+class WholeStream(Subscription):
+    """Messages of all partitions of a stream."""
+
+    def __init__(
+        self, router: Router, wanted: Wanted, options: Options, on_gap: OnGap | None, watch: PartitionWatch
+    ) -> None:
+        super().__init__(router, wanted, options, on_gap)
+        self._watch = watch
+        self._job = Job(router.tasks, self._run)
+        self._entered = False
+        self._tasks: anyio.abc.TaskGroup | None = None
+        self._known: set[int] = set()
+        self._reading: dict[int, Subscription | None] = {}  # None until it is live
+        self._queue: deque[tuple[list[bytes], Progress, anyio.Event]] = deque()
+        self._changed = Wakeup()
+        self._read_only: PartitionReadonlyError | None = None
+        self._failure: LiftbridgeError | None = None
+
+    async def __aenter__(self) -> WholeStream:
+        self._router.forget(self._wanted.stream)
+        info = await self._router.stream(self._wanted.stream)
+        self._known = set(info.partitions)
+        self._reading = dict.fromkeys(sorted(info.partitions))
+        await self._job.__aenter__()
+        self._entered = True
+        try:
+            await self._all_live()
+        except BaseException:
+            await self.__aexit__(None, None, None)
+            raise
+        if self._wanted.stop is None and not self._wanted.reverse:
+            self._watch.begin(self._wanted.stream, self._add)
+        return self
+
+    async def _all_live(self) -> None:
+        while self._failure is None and None in self._reading.values():
+            await self._changed.wait()
+        if self._failure is not None:
+            raise self._failure
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await super().__aexit__(kind, error, trace)
+        await self._job.__aexit__(None, None, None)
+
+    @property
+    def live(self) -> bool:
+        """Whether servers serve all partitions now."""
+        return bool(self._reading) and all(each and each.live for each in self._reading.values())
+
+    def close(self) -> None:
+        """End the subscription: the servers are told to stop. What has arrived and was not read is
+        dropped."""
+        self._watch.end(self._add)
+        self._queue.clear()
+        super().close()
+        if self._tasks is not None:
+            self._tasks.cancel_scope.cancel()
+        self._changed.wake()
+
+    async def _receive(self, *, positions: bool = False) -> list[bytes]:
+        while True:
+            messages = await self._take()
+            if messages or positions or self._ended:
+                return messages
+
+    async def _take(self) -> list[bytes]:
+        # Nothing may wait behind `popleft`: a cancellation would lose messages.
+        await anyio.lowlevel.checkpoint()
+        while not self._queue:
+            if self._ended:
+                return []
+            if not self._entered:
+                raise ClientClosedError("a subscription is read inside of its `async with` block")
+            if self._failure is not None or not self._reading:
+                failure = self._failure or self._read_only
+                self.close()
+                if failure is not None:
+                    raise failure
+                return []
+            await self._changed.wait()
+        messages, self._reached, taken = self._queue.popleft()
+        taken.set()
+        return messages
+
+    def _note(self, first: Message, last: Message) -> None:
+        """Nothing: the subscriptions of the partitions remember how far they are."""
+
+    # The tasks that read.
+
+    async def _run(self) -> None:
+        try:
+            async with anyio.create_task_group() as self._tasks:
+                for number in list(self._reading):
+                    self._tasks.start_soon(protected(self._read), replace(self._wanted, partition=number))
+        finally:
+            self._reading.clear()
+            self._changed.wake()
+
+    def _add(self, info: StreamInfo) -> None:
+        """Read partitions that are new."""
+        if self._tasks is None or not self._reading:
+            return
+        for number in sorted(info.partitions.keys() - self._known):
+            self._known.add(number)
+            self._reading[number] = None
+            wanted = replace(self._wanted, partition=number, start="earliest")
+            self._tasks.start_soon(protected(self._read), wanted)
+
+    async def _read(self, wanted: Wanted) -> None:
+        """Read a partition to its end."""
+        # Otherwise each would ask for the metadata of all partitions.
+        subscription = Subscription(self._router, wanted, self._options, self._note_gap, asked=True)
+        try:
+            async with subscription:
+                self._reading[wanted.partition] = subscription
+                self._changed.wake()
+                faults = 0
+                while (messages := await subscription._next_encoded()) is not None:
+                    self.faults += subscription.faults - faults
+                    faults = subscription.faults
+                    taken = anyio.Event()
+                    self._queue.append((messages, subscription._reached, taken))
+                    self._changed.wake()
+                    await taken.wait()
+        except PartitionReadonlyError as error:
+            self._read_only = error
+        except LiftbridgeError as error:
+            if not is_empty_range(error, wanted.stop):
+                self._failure = self._failure or error
+        del self._reading[wanted.partition]
+        self._changed.wake()
+
+    def _note_gap(self, gap: Gap) -> None:
+        self.missing += gap.count
+        if self._on_gap is not None:
+            self._on_gap(gap)

@@ -1,0 +1,73 @@
+"""Finds the types of columns from a sample of values, for `value="json"`.
+
+Invariant: the types change no value of the sample. Where no type fits all values, the column has their JSON
+as text. Only values that are no objects are ignored if others are: they would cost the table all its columns.
+Further values only ever widen a type.
+
+Tests: tests/native/test_table_core.py.
+"""
+
+from __future__ import annotations
+
+import json
+
+from liftbridge.client._tables.columns import MAX_DEPTH, Column, is_name, struct
+
+MAX_FIELDS = 1000
+"""An object with more different names is a map from data to data, and stays JSON."""
+_EXACT_IN_FLOAT = 1 << 53
+
+
+class Shape:
+    """What the values at one place in the JSON have been so far."""
+
+    def __init__(self, depth: int = 0) -> None:
+        self._depth = depth
+        self._types: set[type] = set()
+        self._least = self._greatest = 0
+        self._fields: dict[str, Shape] = {}
+        self._items: Shape | None = None
+
+    def add_document(self, value: bytes) -> None:
+        """Look at the value of a message. One that is no JSON is counted when the table is read."""
+        try:
+            document = json.loads(value.decode("utf-8-sig"))
+        except (ValueError, RecursionError):
+            return
+        self._add(document)
+
+    def _add(self, value: object) -> None:
+        if value is None:
+            return
+        self._types.add(type(value))
+        if isinstance(value, int):
+            self._least, self._greatest = min(self._least, value), max(self._greatest, value)
+        elif self._depth >= MAX_DEPTH:
+            return
+        elif isinstance(value, list):
+            self._items = self._items or Shape(self._depth + 1)
+            for item in value:
+                self._items._add(item)
+        elif isinstance(value, dict):
+            for name, item in value.items():
+                if name not in self._fields and len(self._fields) <= MAX_FIELDS and is_name(name):
+                    self._fields[name] = Shape(self._depth + 1)
+                if name in self._fields:
+                    self._fields[name]._add(item)
+
+    def column(self) -> Column:
+        """The column that fits them."""
+        types = {dict} if self._depth == 0 and dict in self._types else self._types
+        if types == {dict} and 0 < len(self._fields) <= MAX_FIELDS:
+            return struct({name: shape.column() for name, shape in self._fields.items()})
+        if types == {list} and self._items is not None:
+            return Column("list", children=(self._items.column(),))
+        if types == {int} and self._least >= -(1 << 63) and self._greatest < 1 << 63:
+            return Column("int")
+        if types == {int} and self._least >= 0 and self._greatest < 1 << 64:
+            return Column("uint")
+        if types in ({float}, {float, int}) and max(self._greatest, -self._least) <= _EXACT_IN_FLOAT:
+            return Column("number")
+        if not types:
+            return Column("unknown")
+        return Column("bool" if types == {bool} else "text" if types == {str} else "json")

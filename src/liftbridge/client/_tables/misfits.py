@@ -1,0 +1,64 @@
+"""Values that a table cannot hold, and the advice that a Python program gets for them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from liftbridge.client._tables.columns import RAW_VALUE, Column, schema_of
+from liftbridge.client._tables.core import Rows
+
+NO_OBJECT = "(no JSON object)"
+OTHER_FIELDS = "(other fields)"
+_LONGEST_SCHEMA = 1000  # characters in a warning
+
+
+@dataclass(frozen=True)
+class Misfit:
+    """The values of one column that are null because they do not fit its type.
+
+    Attributes:
+        name: the path of the column, such as `at.x` or `tags[]`; or NO_OBJECT, or OTHER_FIELDS.
+        source: the part of the message that they are in, as in `Column`.
+        partition, offset: of the first such message.
+    """
+
+    name: str
+    source: str
+    count: int
+    partition: int
+    offset: int
+
+    @property
+    def summary(self) -> str:
+        effect = {
+            NO_OBJECT: "messages that are no JSON objects have only nulls",
+            OTHER_FIELDS: "fields that have no column are left out",
+        }.get(self.name, f"values that do not fit column {self.name!r} are null")
+        return (
+            f"{effect} ({self.count} in all, such as at offset {self.offset} of partition {self.partition})"
+        )
+
+
+def misfits_of(rows: Rows, columns: Sequence[Column], *, inferred: bool) -> list[Misfit]:
+    """Those of a scan so far. A schema leaves other fields out on purpose, and inferred types do not."""
+    sources = {each.name: each.source for each in columns}
+    tallies = {**rows.misfits(), NO_OBJECT: rows.no_objects}
+    if inferred:
+        tallies[OTHER_FIELDS] = rows.other_fields
+    return [Misfit(name, sources.get(name, "field"), *tally) for name, tally in tallies.items() if tally[0]]
+
+
+def python_advice(misfit: Misfit, document: Column | None) -> str:
+    """The arguments of `Client.table` that keep the values. `document` is the type of their JSON."""
+    if misfit.name == NO_OBJECT:
+        return f'columns=[..., "{RAW_VALUE}"] shows them'
+    if document is not None and misfit.source in ("field", "document"):
+        schema = json.dumps(schema_of(document), ensure_ascii=False)
+        change = "add them" if misfit.name == OTHER_FIELDS else 'change its type to "float", "str" or "json"'
+        shown = schema if len(schema) <= _LONGEST_SCHEMA else '{"name": "type", ...}'
+        return f"pass schema={shown} to `table`, and {change}"
+    if misfit.name in ("key", "value"):
+        return f'they are not UTF-8, so pass {misfit.name}="bytes" or {misfit.name}="base64"'
+    return "they are not UTF-8"

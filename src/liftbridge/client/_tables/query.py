@@ -1,0 +1,120 @@
+"""What a table is to contain: the checked arguments of `Client.table`, for all sources."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal, TypeVar
+
+from liftbridge.client._subscribe.filters import Filter
+from liftbridge.client._subscribe.subscription import OnGap
+from liftbridge.client._tables.columns import Column, of_schema
+from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
+
+Start = Literal["earliest"] | int | datetime | Timestamp
+"""Where a table begins in each partition."""
+
+EARLIEST, LATEST = -(1 << 63), (1 << 63) - 1
+_FORMS = ("bytes", "text", "base64")
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class Query:
+    """`Client.table` explains most attributes.
+
+    Attributes:
+        first, last: the offsets, inclusive. `first` is None if the table begins wherever the log does.
+        since, until: the times in ns, inclusive.
+        document: the type of the JSON in values, if a schema gives it.
+    """
+
+    stream: str
+    partitions: tuple[int, ...] | None
+    first: int | None
+    last: int
+    since: int
+    until: int
+    filter: Filter
+    key: str
+    value: str
+    document: Column | None
+    columns: tuple[str, ...] | None
+    flat: bool
+    on_gap: OnGap | None
+
+    @classmethod
+    def of(
+        cls,
+        stream: str,
+        *,
+        partitions: Iterable[int] | None,
+        start: Start,
+        stop: StopPosition,
+        subjects: Iterable[str] | None,
+        keys: Iterable[bytes] | None,
+        headers: Mapping[str, bytes | None] | None,
+        key: str,
+        value: str,
+        schema: object,
+        columns: Iterable[str] | None,
+        flat: bool,
+        on_gap: OnGap | None,
+    ) -> Query:
+        """Check the arguments. Raises ValueError and TypeError."""
+        if key not in _FORMS:
+            raise ValueError(f'key is "bytes", "text" or "base64", not {key!r}; `keys=` selects messages')
+        if value not in (*_FORMS, "json"):
+            raise ValueError(f'value is "bytes", "text", "base64" or "json", not {value!r}')
+        if schema is not None and value not in ("bytes", "json"):
+            raise ValueError(f"a schema describes JSON: leave value={value!r} out")
+        first, since = _position("start", start, "earliest")
+        last, until = _position("stop", "latest" if stop is None else stop, "latest")
+        return cls(
+            stream=stream,
+            partitions=_several("partitions", partitions, int),
+            first=first,
+            last=LATEST if last is None else last,
+            since=EARLIEST if since is None else since,
+            until=LATEST if until is None else until,
+            filter=Filter.of(subjects, keys, headers),
+            key=key,
+            value=value if schema is None else "json",
+            document=None if schema is None else of_schema(schema),
+            columns=_several("columns", columns, str),
+            flat=flat,
+            on_gap=on_gap,
+        )
+
+    def chosen(self, existing: Collection[int]) -> list[int]:
+        """The partitions to read, of those that the stream has. Raises NotFoundError."""
+        for number in self.partitions or ():
+            if number not in existing:
+                raise NotFoundError(StatusCode.NOT_FOUND, f"stream {self.stream!r} has no partition {number}")
+        return sorted(existing if self.partitions is None else self.partitions)
+
+
+def _position(name: str, given: object, word: str) -> tuple[int | None, int | None]:
+    """The offset or the time of a position. The word has neither."""
+    if isinstance(given, (datetime, Timestamp)):
+        return None, max(EARLIEST, min(nanoseconds_of(given), LATEST))
+    if isinstance(given, int) and given >= 0:
+        return min(given, LATEST), None
+    if given != word:
+        raise ValueError(f'{name} of a table is "{word}", an offset or a time, not {given!r}')
+    return None, None
+
+
+def _several(name: str, given: Iterable[_T] | None, kind: type[_T]) -> tuple[_T, ...] | None:
+    """The items of an argument, each once."""
+    if given is None:
+        return None
+    if isinstance(given, (str, bytes, int)):
+        raise TypeError(f"{name} is a list: write [{given!r}], not {given!r}")
+    items = tuple(given)
+    for item in items:
+        if not isinstance(item, kind):
+            raise TypeError(f"{name} has {kind.__name__}, and {item!r} is {type(item).__name__}")
+    return tuple(dict.fromkeys(items))

@@ -1,0 +1,339 @@
+"""Operations on brokers: registration, fencing and unfencing, removal, and the marks that operators set.
+
+Applying such an operation also changes all partitions of the broker. So one operation is one batch of
+changes, and none can be forgotten. The controller may suggest new leaders, because it knows more than the
+state, such as which replica has synced most. A suggestion that violates a rule is ignored.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from typing import TypeAlias
+
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+from liftbridge.core.metadata.operation_format import OperationError, decode_stream_id, decode_uuid, envelope
+from liftbridge.proto import internal_pb2
+
+# (stream UUID, partition id, id of the broker that should lead it)
+SuggestedLeaders: TypeAlias = tuple[tuple[uuid.UUID, int, str], ...]
+
+
+class Ended(Enum):
+    """The state of a broker's disk after its last run."""
+
+    UNCLEAN = 0  # writes that were not synced may be missing
+    CLEAN = 1  # nothing is missing
+    LOST = 2  # anything may be missing: the disk is empty, replaced or damaged
+
+
+@dataclass(frozen=True, slots=True)
+class RegisterBroker:
+    """A broker has started. It is fenced until it has caught up with the metadata (`UnfenceBroker`).
+
+    The index of the operation is its broker epoch. FAILED_PRECONDITION if the broker was removed, unless it
+    `returns`.
+
+    Attributes:
+        broker: its id.
+        incarnation: UUID of this run. The operation has no effect if this run is already registered.
+        addresses: for other brokers and clients.
+        rack: "" for none.
+        feature_level: the highest level that it supports.
+        ended: how its last run ended. A replica that may have lost committed messages cannot lead before it
+            has caught up. After an unclean end, this does not apply to streams for which only synced messages
+            count as replicated.
+        node_id: its Raft node id; a wiped disk gets a new one.
+        lost: (stream UUID, partition id) of the replicas that cannot be read.
+        returns: whether a broker that was removed may register. It has begun anew, as another Raft node.
+    """
+
+    broker: str
+    incarnation: uuid.UUID
+    addresses: tuple[str, ...] = ()
+    rack: str = ""
+    feature_level: int = 0
+    ended: Ended = Ended.UNCLEAN
+    node_id: int = 0
+    lost: tuple[tuple[uuid.UUID, int], ...] = ()
+    returns: bool = False
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.RegisterBroker(
+            broker=self.broker,
+            incarnation=self.incarnation.bytes,
+            addresses=self.addresses,
+            rack=self.rack,
+            feature_level=self.feature_level,
+            ended=self.ended.value,
+            node_id=self.node_id,
+            lost=_encode_replicas(self.lost),
+            returns=self.returns,
+        )
+        return envelope(internal_pb2.REGISTER_BROKER, body)
+
+
+@dataclass(frozen=True, slots=True)
+class FenceBroker:
+    """A broker counts as dead: it leads nothing and leaves every ISR.
+
+    NOT_FOUND if there is no such broker, FAILED_PRECONDITION if it has a newer registration or was removed.
+
+    Attributes:
+        broker, broker_epoch: the run of the broker.
+        suggested: the new leaders, as far as they can lead.
+    """
+
+    broker: str
+    broker_epoch: int
+    suggested: SuggestedLeaders = ()
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.FenceBroker(
+            broker=self.broker, broker_epoch=self.broker_epoch, wishes=_encode_suggested(self.suggested)
+        )
+        return envelope(internal_pb2.FENCE_BROKER, body)
+
+
+@dataclass(frozen=True, slots=True)
+class UnfenceBroker:
+    """A broker is alive and knows the metadata, so it may lead. Attributes and errors are those of
+    `FenceBroker`."""
+
+    broker: str
+    broker_epoch: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.UnfenceBroker(broker=self.broker, broker_epoch=self.broker_epoch)
+        return envelope(internal_pb2.UNFENCE_BROKER, body)
+
+
+@dataclass(frozen=True, slots=True)
+class AdmitBroker:
+    """Like `UnfenceBroker`, but partitions with several replicas get no leader yet: the controller compares
+    their logs first (`comparison.py`). Attributes and errors are those of `FenceBroker`."""
+
+    broker: str
+    broker_epoch: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.AdmitBroker(broker=self.broker, broker_epoch=self.broker_epoch)
+        return envelope(internal_pb2.ADMIT_BROKER, body)
+
+
+@dataclass(frozen=True, slots=True)
+class DrainBroker:
+    """A broker is about to stop, so other brokers take over its leaderships if they can. Attributes and
+    errors are those of `FenceBroker`; FAILED_PRECONDITION also if it is fenced."""
+
+    broker: str
+    broker_epoch: int
+    suggested: SuggestedLeaders = ()
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.DrainBroker(
+            broker=self.broker, broker_epoch=self.broker_epoch, wishes=_encode_suggested(self.suggested)
+        )
+        return envelope(internal_pb2.DRAIN_BROKER, body)
+
+
+@dataclass(frozen=True, slots=True)
+class UnregisterBroker:
+    """Remove a broker for good. Attributes and errors are those of `FenceBroker`; FAILED_PRECONDITION also if
+    it has a replica."""
+
+    broker: str
+    broker_epoch: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.UnregisterBroker(broker=self.broker, broker_epoch=self.broker_epoch)
+        return envelope(internal_pb2.UNREGISTER_BROKER, body)
+
+
+@dataclass(frozen=True, slots=True)
+class WithdrawReplicas:
+    """A broker withdraws replicas: it neither leads them nor is in sync until it has caught up. Errors are
+    those of `FenceBroker`. Partitions that do not exist are skipped.
+
+    Attributes:
+        broker, broker_epoch: as in `FenceBroker`.
+        replicas: (stream UUID, partition id) of each.
+        lost: whether they may lack committed messages.
+        leader_epochs: one per replica, if the controller proposes the operation. A replica is skipped if its
+            partition has another leader epoch. Empty if the broker proposes it.
+        suggested: the new leaders, as far as they can lead.
+    """
+
+    broker: str
+    broker_epoch: int
+    replicas: tuple[tuple[uuid.UUID, int], ...]
+    lost: bool = False
+    leader_epochs: tuple[int, ...] = ()
+    suggested: SuggestedLeaders = ()
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.WithdrawReplicas(
+            broker=self.broker,
+            broker_epoch=self.broker_epoch,
+            replicas=_encode_replicas(self.replicas),
+            lost=self.lost,
+            leader_epochs=self.leader_epochs,
+            wishes=_encode_suggested(self.suggested),
+        )
+        return envelope(internal_pb2.WITHDRAW_REPLICAS, body)
+
+
+class Mark(Enum):
+    """A mark that an operator sets on a broker. It lasts over restarts."""
+
+    DRAINED = 1  # it leads only what no other broker can lead, and gets no new partitions
+    REMOVED = 2  # the same, and its replicas move away; then it is removed
+
+
+@dataclass(frozen=True, slots=True)
+class MarkBroker:
+    """Set or remove a mark on a broker. Repeating it has no effect.
+
+    NOT_FOUND if there is no such broker. FAILED_PRECONDITION if it was removed, or if partitions need it.
+
+    Attributes:
+        broker: its id, for any run.
+        mark: the mark.
+        end: whether to remove the mark.
+    """
+
+    broker: str
+    mark: Mark
+    end: bool = False
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.MarkBroker(broker=self.broker, mark=self.mark.value, end=self.end)
+        return envelope(internal_pb2.MARK_BROKER, body)
+
+
+BrokerOperation: TypeAlias = (
+    RegisterBroker
+    | FenceBroker
+    | UnfenceBroker
+    | AdmitBroker
+    | DrainBroker
+    | UnregisterBroker
+    | WithdrawReplicas
+    | MarkBroker
+)
+
+
+def decode_ended(number: int) -> Ended:
+    """Decode the end of a run. Raises OperationError for an unknown number."""
+    try:
+        return Ended(number)
+    except ValueError:
+        raise OperationError(f"end of kind {number} is not known to this version of liftbridge") from None
+
+
+def _encode_replicas(replicas: tuple[tuple[uuid.UUID, int], ...]) -> list[internal_pb2.ReplicaId]:
+    return [
+        internal_pb2.ReplicaId(stream_id=stream_id.bytes, partition=partition)
+        for stream_id, partition in replicas
+    ]
+
+
+def _decode_replicas(
+    replicas: RepeatedCompositeFieldContainer[internal_pb2.ReplicaId],
+) -> tuple[tuple[uuid.UUID, int], ...]:
+    return tuple((decode_stream_id(each.stream_id), each.partition) for each in replicas)
+
+
+def _encode_suggested(suggested: SuggestedLeaders) -> list[internal_pb2.LeaderWish]:
+    return [
+        internal_pb2.LeaderWish(stream_id=stream_id.bytes, partition=partition, leader=leader)
+        for stream_id, partition, leader in suggested
+    ]
+
+
+def _decode_suggested(wishes: RepeatedCompositeFieldContainer[internal_pb2.LeaderWish]) -> SuggestedLeaders:
+    return tuple((decode_stream_id(wish.stream_id), wish.partition, wish.leader) for wish in wishes)
+
+
+def _decode_register(body: bytes) -> RegisterBroker:
+    message = internal_pb2.RegisterBroker.FromString(body)
+    return RegisterBroker(
+        broker=message.broker,
+        incarnation=decode_uuid(message.incarnation, "incarnation of a broker"),
+        addresses=tuple(message.addresses),
+        rack=message.rack,
+        feature_level=message.feature_level,
+        ended=decode_ended(message.ended),
+        node_id=message.node_id,
+        lost=_decode_replicas(message.lost),
+        returns=message.returns,
+    )
+
+
+def _decode_fence(body: bytes) -> FenceBroker:
+    message = internal_pb2.FenceBroker.FromString(body)
+    return FenceBroker(message.broker, message.broker_epoch, _decode_suggested(message.wishes))
+
+
+def _decode_unfence(body: bytes) -> UnfenceBroker:
+    message = internal_pb2.UnfenceBroker.FromString(body)
+    return UnfenceBroker(message.broker, message.broker_epoch)
+
+
+def _decode_admit(body: bytes) -> AdmitBroker:
+    message = internal_pb2.AdmitBroker.FromString(body)
+    return AdmitBroker(message.broker, message.broker_epoch)
+
+
+def _decode_drain(body: bytes) -> DrainBroker:
+    message = internal_pb2.DrainBroker.FromString(body)
+    return DrainBroker(message.broker, message.broker_epoch, _decode_suggested(message.wishes))
+
+
+def _decode_unregister(body: bytes) -> UnregisterBroker:
+    message = internal_pb2.UnregisterBroker.FromString(body)
+    return UnregisterBroker(message.broker, message.broker_epoch)
+
+
+def _decode_withdraw(body: bytes) -> WithdrawReplicas:
+    message = internal_pb2.WithdrawReplicas.FromString(body)
+    return WithdrawReplicas(
+        broker=message.broker,
+        broker_epoch=message.broker_epoch,
+        replicas=_decode_replicas(message.replicas),
+        lost=message.lost,
+        leader_epochs=tuple(message.leader_epochs),
+        suggested=_decode_suggested(message.wishes),
+    )
+
+
+def _decode_mark(body: bytes) -> MarkBroker:
+    message = internal_pb2.MarkBroker.FromString(body)
+    try:
+        mark = Mark(message.mark)
+    except ValueError:
+        raise OperationError(f"mark {message.mark} is not known to this version of liftbridge") from None
+    return MarkBroker(message.broker, mark, message.end)
+
+
+DECODERS: dict[int, Callable[[bytes], BrokerOperation]] = {
+    internal_pb2.REGISTER_BROKER: _decode_register,
+    internal_pb2.FENCE_BROKER: _decode_fence,
+    internal_pb2.UNFENCE_BROKER: _decode_unfence,
+    internal_pb2.ADMIT_BROKER: _decode_admit,
+    internal_pb2.DRAIN_BROKER: _decode_drain,
+    internal_pb2.UNREGISTER_BROKER: _decode_unregister,
+    internal_pb2.WITHDRAW_REPLICAS: _decode_withdraw,
+    internal_pb2.MARK_BROKER: _decode_mark,
+}

@@ -1,0 +1,266 @@
+"""The brokers of the cluster: who is registered, and who may lead.
+
+The registry has a record for each broker that ever registered and was not removed. It has nothing that
+depends on time, such as sessions and heartbeats. The controller observes those, and turns its conclusions
+into operations.
+
+Invariants:
+- A broker epoch is the index of a registration, so it increases with every run of any broker.
+- An operation that names an earlier run of a broker changes nothing.
+- A removed broker cannot return under its id. The registry remembers the latest removed ids.
+- A mark that an operator sets stays until an operator removes it, even if the broker restarts.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from enum import Enum
+from types import MappingProxyType
+
+from liftbridge.core.metadata.broker_operations import (
+    AdmitBroker,
+    BrokerOperation,
+    DrainBroker,
+    Ended,
+    Mark,
+    MarkBroker,
+    RegisterBroker,
+    UnfenceBroker,
+    UnregisterBroker,
+    WithdrawReplicas,
+    decode_ended,
+)
+from liftbridge.core.metadata.operation_format import OperationError, decode_uuid
+from liftbridge.proto import internal_pb2
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+
+REMOVED_KEPT = 1024
+
+
+class BrokerState(Enum):
+    FENCED = 1  # nothing: it has just started, or sends no heartbeats
+    ACTIVE = 2
+    DRAINING = 3  # it is about to stop: it follows, and leads only what no other broker can lead
+    REMOVED = 4  # it was removed for good
+
+
+@dataclass(frozen=True, slots=True)
+class Broker:
+    """A registered broker. Attributes are those of `RegisterBroker`.
+
+    Attributes:
+        epoch: its broker epoch, the index of its registration.
+        state: its rights.
+        drained: whether an operator drains it: it should lead nothing and get no new partitions.
+        removing: whether an operator removes it, which includes draining.
+    """
+
+    id: str
+    incarnation: uuid.UUID
+    epoch: int
+    addresses: tuple[str, ...]
+    rack: str
+    feature_level: int
+    ended: Ended
+    node_id: int
+    state: BrokerState
+    drained: bool = False
+    removing: bool = False
+
+    @property
+    def serves(self) -> bool:
+        """Whether it may get partitions and leaderships: it is active and has no mark of an operator."""
+        return self.state is BrokerState.ACTIVE and not self.marked
+
+    @property
+    def marked(self) -> bool:
+        """Whether an operator wants it to give up its leaderships."""
+        return self.drained or self.removing
+
+    @property
+    def alive(self) -> bool:
+        """Whether it is alive: it may follow, be in sync, and lead if necessary."""
+        return self.state in (BrokerState.ACTIVE, BrokerState.DRAINING)
+
+
+class Brokers:
+    def __init__(self, records: Iterable[Broker] = ()) -> None:
+        self._by_id = {record.id: record for record in records}
+
+    @property
+    def by_id(self) -> Mapping[str, Broker]:
+        """All records by id, in order of their first registration; a live view."""
+        return MappingProxyType(self._by_id)
+
+    def record(self, broker: str) -> Broker:
+        """Return the record of a broker. Raises MetadataError NOT_FOUND if there is none."""
+        record = self._by_id.get(broker)
+        if record is None:
+            raise MetadataError(MetadataCode.NOT_FOUND, f"No such broker: {broker!r}")
+        return record
+
+    def alive(self, broker: str) -> bool:
+        record = self._by_id.get(broker)
+        return record is not None and record.alive
+
+    def serves(self, broker: str) -> bool:
+        """Whether a broker may get partitions and leaderships."""
+        record = self._by_id.get(broker)
+        return record is not None and record.serves
+
+    def marked(self, broker: str) -> bool:
+        """Whether an operator wants a broker to give up its leaderships."""
+        record = self._by_id.get(broker)
+        return record is not None and record.marked
+
+    def known_dead(self, broker: str) -> bool:
+        """Whether a broker is registered but not alive."""
+        record = self._by_id.get(broker)
+        return record is not None and not record.alive
+
+    def check(self, operation: BrokerOperation, holds_replicas: bool) -> None:
+        """Raise the MetadataError with which the operation would be refused.
+
+        `holds_replicas`: whether a partition has a replica on the broker.
+        """
+        if isinstance(operation, RegisterBroker):
+            if not operation.broker:
+                raise invalid("a broker needs an id")
+            known = self._by_id.get(operation.broker)
+            if known is not None and known.state is BrokerState.REMOVED and not operation.returns:
+                raise _failed(
+                    f"broker {operation.broker!r} was removed from the cluster; to use it again, give it an "
+                    "empty data directory"
+                )
+            return
+        record = self.record(operation.broker)
+        if record.state is BrokerState.REMOVED:
+            if isinstance(operation, MarkBroker):
+                text = f"No such broker: {operation.broker!r} was removed from the cluster"
+                raise MetadataError(MetadataCode.NOT_FOUND, text)
+            raise _failed(f"broker {operation.broker!r} was removed from the cluster")
+        if isinstance(operation, MarkBroker):
+            self._check_mark(operation)
+            return
+        if record.epoch != operation.broker_epoch:
+            raise _failed(
+                f"broker {operation.broker!r} has a newer registration, with epoch {record.epoch}; this was "
+                f"meant for epoch {operation.broker_epoch}"
+            )
+        if isinstance(operation, DrainBroker) and not record.alive:
+            raise _failed(f"broker {operation.broker!r} is fenced and leads nothing")
+        if isinstance(operation, UnregisterBroker) and holds_replicas:
+            raise _failed(f"broker {operation.broker!r} holds replicas; move them to other brokers first")
+
+    def _check_mark(self, operation: MarkBroker) -> None:
+        others = [
+            record.id
+            for record in self._by_id.values()
+            if record.id != operation.broker and record.state is not BrokerState.REMOVED and not record.marked
+        ]
+        if not operation.end and not others:
+            raise _failed(
+                f"without broker {operation.broker!r} nobody would be left to lead: there is no other broker "
+                "that is neither drained nor being removed"
+            )
+
+    def apply(self, index: int, operation: BrokerOperation) -> Broker:
+        """Apply a checked operation to the record. Returns the new record."""
+        record = self._by_id.get(operation.broker)
+        if isinstance(operation, RegisterBroker):
+            if record is not None and record.incarnation == operation.incarnation:
+                return record
+            if record is not None and record.state is BrokerState.REMOVED:
+                record = None  # it begins anew, without the marks of before
+            record = Broker(
+                operation.broker,
+                operation.incarnation,
+                index,
+                operation.addresses,
+                operation.rack,
+                operation.feature_level,
+                operation.ended,
+                operation.node_id,
+                BrokerState.FENCED,
+                drained=record is not None and record.drained,
+                removing=record is not None and record.removing,
+            )
+        else:
+            assert record is not None, operation
+            if isinstance(operation, UnfenceBroker | AdmitBroker):
+                # A draining broker keeps draining.
+                if not record.alive:
+                    record = replace(record, state=BrokerState.ACTIVE)
+            elif isinstance(operation, DrainBroker):
+                record = replace(record, state=BrokerState.DRAINING)
+            elif isinstance(operation, UnregisterBroker):
+                record = replace(record, state=BrokerState.REMOVED)
+            elif isinstance(operation, MarkBroker):
+                wanted = not operation.end
+                if operation.mark is Mark.DRAINED:
+                    record = replace(record, drained=wanted)
+                else:
+                    record = replace(record, removing=wanted)
+            elif not isinstance(operation, WithdrawReplicas):
+                record = replace(record, state=BrokerState.FENCED)
+        self._by_id[record.id] = record
+        self._forget_removed()
+        return record
+
+    def _forget_removed(self) -> None:
+        removed = [record.id for record in self._by_id.values() if record.state is BrokerState.REMOVED]
+        for broker in removed[: max(0, len(removed) - REMOVED_KEPT)]:
+            del self._by_id[broker]
+
+    def encode(self) -> list[internal_pb2.BrokerRecord]:
+        """Return the encoded registry. Equal registries have equal encodings."""
+        return [
+            internal_pb2.BrokerRecord(
+                broker=record.id,
+                incarnation=record.incarnation.bytes,
+                broker_epoch=record.epoch,
+                addresses=record.addresses,
+                rack=record.rack,
+                feature_level=record.feature_level,
+                ended=record.ended.value,
+                node_id=record.node_id,
+                state=record.state.value,
+                drained=record.drained,
+                removing=record.removing,
+            )
+            for record in self._by_id.values()
+        ]
+
+    @staticmethod
+    def decode(messages: Iterable[internal_pb2.BrokerRecord]) -> Brokers:
+        """Decode a registry from `encode`. Raises OperationError."""
+        brokers = Brokers()
+        for message in messages:
+            try:
+                state = BrokerState(message.state)
+            except ValueError:
+                raise OperationError(
+                    f"broker {message.broker!r} is in unknown state {message.state}"
+                ) from None
+            if message.broker in brokers._by_id:
+                raise OperationError(f"broker {message.broker!r} is listed twice")
+            brokers._by_id[message.broker] = Broker(
+                message.broker,
+                decode_uuid(message.incarnation, "incarnation of a broker"),
+                message.broker_epoch,
+                tuple(message.addresses),
+                message.rack,
+                message.feature_level,
+                decode_ended(message.ended),
+                message.node_id,
+                state,
+                message.drained,
+                message.removing,
+            )
+        return brokers
+
+
+def _failed(text: str) -> MetadataError:
+    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)

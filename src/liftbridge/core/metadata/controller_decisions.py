@@ -1,0 +1,721 @@
+"""The decisions of the controller: which brokers are active, and who leads when that changes.
+
+The controller is the Raft leader. It receives the heartbeats of the brokers, and proposes operations based on
+them and on the state. Nothing here changes the state. Operations are agreed on, checked and applied like any
+others, so a decision that is outdated by then is refused. All functions are pure: times go in, and operations
+come out.
+
+The decisions:
+
+- A broker without a heartbeat for the session time is fenced. One that sends heartbeats again is unfenced.
+  Applying these operations changes its partitions (`replicas.py`).
+- A broker that shuts down is drained: others take over its partitions, then it is fenced, so that no message
+  has to wait for it.
+- A partition without a leader gets one as soon as a replica with every committed message is available.
+  If it has several replicas, their logs are compared first (`comparison.py`), and missing ones are awaited
+  for a while.
+- If no such replica is left, and the last known ones are all back, or the stream allows an unclean election,
+  the available replicas are asked for their positions (`wanted`, `stated`), and the most complete one leads.
+  An operator can force this for a stream that does not allow it (`force`).
+- Partitions move away from brokers that an operator has marked, and from replicas that are about to be
+  removed, if another replica can lead.
+- Preferred leaders take over again, a few at a time, after they have been available for a while. One whose
+  followers could not fetch from it waits longer, because it may still be unreachable.
+- A consumer group gets a new coordinator if the old one is gone or drained.
+
+Invariants:
+- A broker is not fenced within the session time after a heartbeat, unless it is shutting down and drained. A
+  new controller, or one that was paused itself, counts from its own start.
+- While a fence operation is pending, no heartbeat of that broker is confirmed. A confirmed heartbeat is a
+  lease, and the fence elects another leader.
+- At most one operation about a broker is pending, and at most one about the leader of a partition.
+- A broker that is silent or about to be fenced is not elected.
+- Every returned list has a maximum length. The rest is in the next one.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable, Iterator, KeysView, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from liftbridge.core.metadata.broker_operations import (
+    AdmitBroker,
+    DrainBroker,
+    FenceBroker,
+    SuggestedLeaders,
+    UnfenceBroker,
+)
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.comparison import Position, most_complete_leader, suffices
+from liftbridge.core.metadata.elections import Electorate, most_complete, recoverable
+from liftbridge.core.metadata.features import COMPARISON_LEVEL, replicates_paused
+from liftbridge.core.metadata.groups import choose_coordinator
+from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.operations import ChangeGroupCoordinator, Operation
+from liftbridge.core.metadata.pending_work import PendingWork
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange, Mode
+from liftbridge.core.metadata.replicas import preferred_leaders
+from liftbridge.core.metadata.state import ClusterState
+
+# Times in units of the session timeout.
+_LOOK = 1 / 8  # maximum time between two calls of `due`
+_AWAY = 1 / 2  # a longer time without a call means that this controller was suspended
+_AGAIN = 1.0  # until an operation with unknown outcome is proposed again
+_PAUSE = 1 / 8  # until a refused operation is proposed again
+_STABLE = 4.0  # time that a broker must be active before leaderships move back to it
+_FRESH = 1 / 4  # maximum age of its last heartbeat then
+_STALLED = 200.0  # time since its followers last reported it as stalled
+_MOVES_EVERY = 1 / 8  # between two batches of such moves
+_UNCLEAN = 1.0  # wait for other replicas, and for answers, before an unclean election
+_COMPARED = 1.0  # wait for other replicas before a complete one leads
+_DRAIN = 4.0  # time that a stopping broker waits for other replicas to be in sync
+
+# Validity of an operator's request for an unclean election, in units of the session timeout.
+FORCED = 2.0
+
+BROKERS_AT_ONCE = 32
+CHANGES_AT_ONCE = 256
+MOVES_AT_ONCE = 64
+SUGGESTIONS_AT_ONCE = 4096
+QUESTIONS_AT_ONCE = 1024
+
+_NEVER = float("-inf")
+
+
+class HeartbeatResult(Enum):
+    CONFIRMED = "the heartbeat is confirmed"
+    FENCED = "the broker is fenced, or about to be fenced"
+    REGISTERED_ANEW = "a later run of this broker has registered"
+    UNKNOWN = "the controller does not know this registration, or not yet"
+    REMOVED = "the broker was removed from the cluster"
+
+
+@dataclass(slots=True)
+class _Session:
+    """A run of a broker, as this controller knows it.
+
+    Attributes:
+        epoch: its broker epoch.
+        begun: when this controller first saw it alive. Earlier silence does not count.
+        last_heartbeat: time of the last heartbeat.
+        leaving: since when it reports that it is stopping, or None.
+        yielding: whether it reports that it will stop and is transferring its leaderships.
+        active: since when it has been active, or None.
+        stalled: when it last lost partitions because its followers reported it as stalled.
+    """
+
+    epoch: int
+    begun: float
+    last_heartbeat: float = _NEVER
+    leaving: float | None = None
+    yielding: bool = False
+    active: float | None = None
+    stalled: float = _NEVER
+
+
+@dataclass(slots=True)
+class _Proposed:
+    """An operation that `due` has returned.
+
+    Attributes:
+        kind: its type.
+        epoch: the broker epoch or partition epoch on which it is based.
+        again: when the same operation may be proposed again.
+        unknown: whether it may still take effect.
+    """
+
+    kind: type[object]
+    epoch: int
+    again: float
+    unknown: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class _Stated:
+    """A reported position, and the epochs of its report. It is void if the broker or the partition has
+    another epoch now."""
+
+    broker_epoch: int
+    epoch: int
+    position: Position
+
+
+class Control:
+    """The decisions of one controller. Each new controller creates a new object, so sessions start anew and
+    earlier silence of brokers does not count. All earlier operations must have been applied.
+
+    The answer to a confirmed heartbeat has the applied index of the state. It extends leases only at brokers
+    that have applied the state up to there, because a broker may have been fenced and unfenced in between.
+
+    Arguments:
+        state: the metadata; read only.
+        now: the time of a monotonic clock.
+        session: the session timeout, in the unit of all times here.
+        rebalance_leaders: whether preferred leaders take over again without a request of an operator.
+    """
+
+    def __init__(
+        self, state: ClusterState, now: float, *, session: float = 3.0, rebalance_leaders: bool = True
+    ) -> None:
+        self._rebalance_leaders = rebalance_leaders
+        self._state = state
+        self._session = session
+        self._since = now
+        self._looked = now
+        self._hurry = True
+        self._sessions: dict[str, _Session] = {}
+        self._about_brokers: dict[str, _Proposed] = {}
+        self._about_leaders: dict[PartitionKey, _Proposed] = {}
+        self._about_groups: dict[str, _Proposed] = {}
+        self._stated: dict[PartitionKey, dict[str, _Stated]] = {}
+        self._pending_work = PendingWork(state)
+        self._leaderless_since: dict[PartitionKey, float] = {}
+        self._forced: dict[PartitionKey, float] = {}
+        self._moved = now
+        self._look_at_partitions(now)
+        self._look_at_brokers(now)
+
+    # -- heartbeats
+
+    def heartbeat(
+        self, broker: str, broker_epoch: int, now: float, *, leaving: bool = False, yielding: bool = False
+    ) -> HeartbeatResult:
+        """Handle a heartbeat. Returns the answer.
+
+        Arguments:
+            broker, broker_epoch: the sender, as it identifies itself.
+            now: the time.
+            leaving: whether it is stopping and gives up its leaderships.
+            yielding: whether it will stop and is transferring its leaderships itself, so it must get no new
+                ones.
+        """
+        record = self._state.brokers.get(broker)
+        if record is None:
+            return HeartbeatResult.UNKNOWN
+        if record.state is BrokerState.REMOVED:
+            return HeartbeatResult.REMOVED
+        if broker_epoch != record.epoch:
+            return HeartbeatResult.REGISTERED_ANEW if broker_epoch < record.epoch else HeartbeatResult.UNKNOWN
+        session = self._session_of(record, now)
+        session.last_heartbeat = max(session.last_heartbeat, now)
+        session.yielding = yielding
+        if leaving and session.leaving is None:
+            session.leaving = now
+            self._hurry = True
+        if record.alive and not self._may_be_fenced(record):
+            return HeartbeatResult.CONFIRMED
+        self._hurry = self._hurry or not leaving
+        return HeartbeatResult.FENCED
+
+    def stalled(self, broker: str, now: float) -> None:
+        """The followers of a broker report that it is stalled although it sends heartbeats. For a while, no
+        leadership moves back to it."""
+        session = self._sessions.get(broker)
+        if session is not None:
+            session.stalled = now
+
+    def stated(self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, Position]) -> None:
+        """Handle the positions that a broker reports. Positions that were not requested are dropped.
+
+        Arguments:
+            broker, broker_epoch: the sender, as it identifies itself.
+            positions: all requested ones, or some of them.
+        """
+        record = self._state.brokers.get(broker)
+        if record is None or record.epoch != broker_epoch:
+            return
+        self._look_at_partitions(self._looked)
+        for where, position in positions.items():
+            found = self._pending_work.leaderless.get(where)
+            if found is not None and broker in self._questioned(*found):
+                stated = _Stated(broker_epoch, found[1].epoch, position)
+                self._stated.setdefault(where, {})[broker] = stated
+                self._hurry = True
+
+    def wanted(self) -> Mapping[str, Sequence[PartitionKey]]:
+        """Return the partitions by broker whose positions are needed and not yet known."""
+        self._look_at_partitions(self._looked)
+        found: dict[str, list[PartitionKey]] = {}
+        for where, (stream, partition) in self._pending_work.leaderless.items():
+            known = self._positions(where, partition)
+            for broker in self._questioned(stream, partition):
+                questions = found.setdefault(broker, [])
+                if broker not in known and len(questions) < QUESTIONS_AT_ONCE:
+                    questions.append(where)
+        return {broker: questions for broker, questions in found.items() if questions}
+
+    def force(self, partitions: Iterable[PartitionKey], now: float) -> None:
+        """Handle an operator's request for unclean elections. It has no effect on partitions that have a
+        leader. For others, it holds until they have one, or expires."""
+        self._look_at_partitions(now)
+        for where in partitions:
+            if where in self._pending_work.leaderless:
+                self._forced[where] = now
+                self._hurry = True
+
+    def forced(self, now: float) -> KeysView[PartitionKey]:
+        """Return the requested partitions that still have no leader and whose request has not expired."""
+        self._look_at_partitions(now)
+        held = FORCED * self._session
+        self._forced = {
+            where: since
+            for where, since in self._forced.items()
+            if where in self._pending_work.leaderless and now < since + held
+        }
+        return self._forced.keys()
+
+    def resolved(self, operation: Operation, now: float) -> None:
+        """The outcome of an operation from `due` is known: it was applied, or will never have an effect. Must
+        not be called while it may still take effect."""
+        if isinstance(operation, FenceBroker | UnfenceBroker | AdmitBroker | DrainBroker):
+            self._resolve(self._about_brokers.get(operation.broker), operation, operation.broker_epoch, now)
+        elif isinstance(operation, ChangeLeaders):
+            for change in operation.changes:
+                proposed = self._about_leaders.get((change.stream_id, change.partition))
+                self._resolve(proposed, operation, change.epoch, now)
+
+    def _resolve(self, proposed: _Proposed | None, operation: Operation, epoch: int, now: float) -> None:
+        if proposed is not None and proposed.kind is type(operation) and proposed.epoch == epoch:
+            proposed.unknown = False
+            proposed.again = min(proposed.again, now + _PAUSE * self._session)
+
+    # -- proposals
+
+    def next_due(self) -> float:
+        """Return the latest time for the next call of `due`."""
+        if self._hurry:
+            return self._looked
+        ends = (
+            self._ends(session)
+            for broker, session in self._sessions.items()
+            if self._state.registry.alive(broker) and broker not in self._about_brokers
+        )
+        return max(self._looked, min((self._looked + _LOOK * self._session, *ends)))
+
+    def due(self, now: float) -> list[Operation]:
+        """Return the operations to propose now, in order. They count as proposed.
+
+        Call it when `next_due` says so, or more often. After a long time without calls, the controller was
+        suspended and starts to wait for heartbeats anew.
+        """
+        if now - self._looked > _AWAY * self._session:
+            self._since = now
+        self._looked = max(self._looked, now)
+        self._hurry = False
+        self._look_at_partitions(now)
+        self._look_at_brokers(now)
+        self.forced(now)
+        found: list[Operation] = []
+        for record in list(self._state.brokers.values()):
+            operation = self._about_broker(record, now)
+            if operation is None:
+                continue
+            if len(found) == BROKERS_AT_ONCE:
+                self._hurry = True
+                break
+            self._about_brokers[record.id] = _Proposed(type(operation), record.epoch, self._again(now))
+            found.append(operation)
+        changes = self._leader_changes(now)
+        for change in changes:
+            proposed = _Proposed(ChangeLeaders, change.epoch, self._again(now))
+            self._about_leaders[change.stream_id, change.partition] = proposed
+        if changes:
+            found.append(ChangeLeaders(tuple(changes)))
+        found += self._coordinators(now)
+        return found
+
+    # -- brokers
+
+    def _about_broker(self, record: Broker, now: float) -> Operation | None:
+        """Return the operation to propose about a broker, if any."""
+        session = self._sessions.get(record.id)
+        proposed = self._about_brokers.get(record.id)
+        if proposed is not None:
+            if now < proposed.again:
+                return None
+            if proposed.unknown and proposed.kind is FenceBroker:
+                # A fence cannot be withdrawn.
+                return self._fence(record, now)
+            del self._about_brokers[record.id]
+        if session is None or session.epoch != record.epoch or record.state is BrokerState.REMOVED:
+            return None
+        if not record.alive:
+            if session.last_heartbeat + self._session > now and session.leaving is None:
+                return self._admit(record)
+            # It has registered and sent no heartbeats since. As long as it is in an ISR, nothing is committed
+            # there.
+            lingers = self._state.in_sync(record.id) > 0 and self._silent(record, now)
+            return self._fence(record, now) if lingers else None
+        if self._silent(record, now) or self._drained(record, session, now):
+            return self._fence(record, now)
+        if session.leaving is not None and record.state is BrokerState.ACTIVE:
+            return DrainBroker(record.id, record.epoch, self._suggested_leaders(record.id, now))
+        return None
+
+    def _admit(self, record: Broker) -> AdmitBroker | UnfenceBroker:
+        """Return the operation that admits a broker. If it shares partitions with others, logs are compared
+        first."""
+        shares = any(
+            record.id in partition.replicas and len(partition.replicas) > 1
+            for _, partition in self._partitions()
+        )
+        operation = AdmitBroker(record.id, record.epoch)
+        if shares and self._state.permits(operation):
+            return operation
+        return UnfenceBroker(record.id, record.epoch)
+
+    def _fence(self, record: Broker, now: float) -> FenceBroker:
+        return FenceBroker(record.id, record.epoch, self._suggested_leaders(record.id, now))
+
+    def _drained(self, record: Broker, session: _Session, now: float) -> bool:
+        """Whether a stopping broker may leave: it leads nothing that another broker could lead, and no
+        partition loses its minimum ISR while another replica is about to join it."""
+        if session.leaving is None or record.state is not BrokerState.DRAINING:
+            return False
+        if now >= session.leaving + _DRAIN * self._session:
+            return True
+        fit = {broker for broker in self._state.brokers if broker != record.id and self._stays(broker, now)}
+        for stream, partition in self._partitions():
+            others = [broker for broker in partition.replicas if broker in fit]
+            if partition.leader == record.id and others:
+                return False
+            staying = len(partition.isr) - 1
+            coming = any(broker not in partition.isr for broker in others)
+            if record.id in partition.isr and staying < partition.required_isr(stream.guarantees) and coming:
+                return False
+        return True
+
+    def _suggested_leaders(self, broker: str, now: float) -> SuggestedLeaders:
+        """Suggest new leaders for the partitions of a broker, so that the operation does not choose silent
+        ones."""
+        records = self._state.brokers
+        unfit = {each for each in records if self._state.registry.alive(each) and not self._stays(each, now)}
+        unfit.discard(broker)
+        if not unfit:
+            return ()
+        led = self._led()
+        electorate = Electorate(self._state.registry, led)
+        suggested: list[tuple[uuid.UUID, int, str]] = []
+        for stream, partition in self._partitions():
+            if partition.leader == broker and unfit.intersection(partition.isr):
+                fit = [each for each in partition.isr if each != broker and each not in unfit]
+                best = electorate.best(partition, fit)
+                if best:
+                    led[best] += 1
+                    suggested.append((stream.stream_id, partition.id, best))
+            if len(suggested) == SUGGESTIONS_AT_ONCE:
+                break
+        return tuple(suggested)
+
+    def _look_at_brokers(self, now: float) -> None:
+        """Start sessions for live brokers, and drop completed proposals."""
+        for record in self._state.brokers.values():
+            if record.alive:
+                session = self._session_of(record, now)
+                if record.state is not BrokerState.ACTIVE:
+                    session.active = None
+                elif session.active is None:
+                    session.active = now
+            elif self._state.in_sync(record.id) > 0:
+                self._session_of(record, now).active = None
+            elif record.id in self._sessions:
+                self._sessions[record.id].active = None
+            proposed = self._about_brokers.get(record.id)
+            if proposed is not None and _done(proposed, record, self._state.in_sync(record.id) > 0):
+                del self._about_brokers[record.id]
+        for broker in self._sessions.keys() - self._state.brokers.keys():
+            del self._sessions[broker]
+            self._about_brokers.pop(broker, None)
+
+    def _session_of(self, record: Broker, now: float) -> _Session:
+        session = self._sessions.get(record.id)
+        if session is None or session.epoch != record.epoch:
+            session = self._sessions[record.id] = _Session(record.epoch, now)
+        return session
+
+    def _ends(self, session: _Session) -> float:
+        return max(session.begun, session.last_heartbeat, self._since) + self._session
+
+    def _silent(self, record: Broker, now: float) -> bool:
+        session = self._sessions.get(record.id)
+        if session is None or session.epoch != record.epoch:
+            return False
+        return now >= self._ends(session)
+
+    def _may_be_fenced(self, record: Broker) -> bool:
+        """Whether a fence for this run of a broker has been proposed."""
+        proposed = self._about_brokers.get(record.id)
+        return (
+            proposed is not None
+            and proposed.kind is FenceBroker
+            and proposed.unknown
+            and proposed.epoch == record.epoch
+        )
+
+    def _takes_part(self, broker: str, now: float) -> bool:
+        """Whether a broker may get a leadership."""
+        record = self._state.brokers.get(broker)
+        return (
+            record is not None
+            and record.alive
+            and not self._silent(record, now)
+            and not self._may_be_fenced(record)
+        )
+
+    def _stays(self, broker: str, now: float) -> bool:
+        """Whether it may get a leadership and is not stopping."""
+        session = self._sessions.get(broker)
+        return (
+            self._takes_part(broker, now)
+            and self._state.brokers[broker].state is BrokerState.ACTIVE
+            and (session is None or (session.leaving is None and not session.yielding))
+        )
+
+    # -- leaders
+
+    def _leader_changes(self, now: float) -> list[LeaderChange]:
+        for where in [*self._about_leaders]:
+            if self._is_completed(where, now):
+                del self._about_leaders[where]
+        changes: dict[PartitionKey, LeaderChange] = {}
+        for change in self._proposals(now):
+            where = (change.stream_id, change.partition)
+            if where in self._about_leaders or where in changes:
+                continue
+            if len(changes) == CHANGES_AT_ONCE:
+                self._hurry = True
+                break
+            changes[where] = change
+        return list(changes.values())
+
+    def _is_completed(self, where: PartitionKey, now: float) -> bool:
+        """Whether a proposal about the leader of a partition is completed or may be repeated."""
+        proposed = self._about_leaders[where]
+        stream = self._state.stream_by_id(where[0])
+        if stream is None or where[1] >= len(stream.partitions):
+            return True
+        return stream.partitions[where[1]].epoch != proposed.epoch or now >= proposed.again
+
+    def _proposals(self, now: float) -> Iterator[LeaderChange]:
+        """Return changes of leaders, the most urgent first."""
+        led = self._led()
+        electorate = Electorate(self._state.registry, led)
+        for where, (stream, partition) in self._pending_work.leaderless.items():
+            if where in self._about_leaders:
+                continue
+            eligible = [each for each in partition.elr if self._takes_part(each, now)]
+            if eligible:
+                leader, mode = self._compared(where, partition, eligible, electorate, now)
+            else:
+                leader, mode = self._most_complete(where, stream, partition, now)
+            if leader:
+                led[leader] += 1
+                yield LeaderChange(stream.stream_id, partition.id, partition.epoch, leader, mode)
+        yield from self._given_up(electorate, led, now)
+        if self._rebalance_leaders:
+            yield from self._moves(now)
+
+    def _compared(
+        self,
+        where: PartitionKey,
+        partition: Partition,
+        eligible: Sequence[str],
+        electorate: Electorate,
+        now: float,
+    ) -> tuple[str, Mode]:
+        """Return the new leader, chosen from eligible replicas and those with longer logs; "" to wait."""
+        positions = {
+            broker: position
+            for broker, position in self._positions(where, partition).items()
+            if self._takes_part(broker, now) and not position.lost
+        }
+        if self._compares(partition) and not suffices(partition, positions):
+            begun = [self._sessions[each].begun for each in partition.replicas if each in self._sessions]
+            # A replica that has just returned may be complete, so it gets time to report. Repeated restarts
+            # do not extend this time without limit.
+            since = max(min(begun, default=now), self._leaderless_since[where])
+            until = min(
+                max([since, *begun]) + _COMPARED * self._session, since + 2 * _COMPARED * self._session
+            )
+            if now < until:
+                return "", Mode.CLEAN
+        if positions.keys().isdisjoint(eligible):
+            return electorate.best(partition, eligible), Mode.CLEAN
+        return most_complete_leader(partition, positions, electorate)
+
+    def _compares(self, partition: Partition) -> bool:
+        """Whether the logs of a partition are compared before one of its replicas leads."""
+        known = self._state.feature_level >= COMPARISON_LEVEL
+        is_open = not partition.paused or replicates_paused(self._state.brokers.values())
+        return known and len(partition.replicas) > 1 and is_open
+
+    def _most_complete(
+        self, where: PartitionKey, stream: Stream, partition: Partition, now: float
+    ) -> tuple[str, Mode]:
+        """Return the new leader if no replica is complete, and the mode of the election; "" if there is none
+        yet."""
+        asked = self._asked(stream, partition)
+        known = self._positions(where, partition)
+        fit = {each: known[each] for each in asked if each in known and self._takes_part(each, now)}
+        whole = {each: position for each, position in fit.items() if not position.lost}
+        unclean = stream.guarantees.unclean_election
+        if where in self._forced:
+            # The wait for answers is limited.
+            if len(fit) < len(asked) and now < self._forced[where] + _UNCLEAN * self._session:
+                return "", Mode.FORCED
+            return _most(whole or fit), Mode.FORCED
+        if recoverable(partition, self._state.registry):
+            if len(fit) < len(asked):
+                return "", Mode.RECOVERED
+            # A replica that lost more than unsynced messages is chosen only if the stream allows it.
+            return (_most(whole), Mode.RECOVERED) if whole or not unclean else (_most(fit), Mode.UNCLEAN)
+        if not fit or not unclean:
+            return "", Mode.UNCLEAN
+        waited = now - self._leaderless_since[where]
+        enough = _UNCLEAN if len(fit) == len(asked) else 2 * _UNCLEAN
+        return (_most(whole or fit) if waited >= enough * self._session else ""), Mode.UNCLEAN
+
+    def _given_up(self, electorate: Electorate, led: dict[str, int], now: float) -> Iterator[LeaderChange]:
+        """Move leaderships away from brokers that are draining, marked, or about to lose the replica. A
+        marked broker replaces a stopping leader only if no other can."""
+        brokers = self._state.brokers
+        for stream, partition in self._pending_work.unwanted.values():
+            if not self._takes_part(partition.leader, now):
+                continue
+            leader = brokers[partition.leader]
+            anybody = leader.state is BrokerState.DRAINING or not leader.marked
+            fit = [
+                each
+                for each in partition.isr
+                if each != leader.id
+                and each not in partition.removing
+                and self._stays(each, now)
+                and (anybody or brokers[each].serves)
+            ]
+            best = electorate.best(partition, fit)
+            if best:
+                led[best] += 1
+                yield LeaderChange(stream.stream_id, partition.id, partition.epoch, best)
+
+    def _moves(self, now: float) -> Iterator[LeaderChange]:
+        """Move some leaderships back to their preferred leaders."""
+        if now < self._moved + _MOVES_EVERY * self._session:
+            return
+        self._moved = now
+        found = 0
+        for change in preferred_leaders(self._pending_work.displaced.values(), self._state.registry):
+            session = self._sessions.get(change.leader)
+            if (
+                session is not None
+                and session.active is not None
+                and now >= session.active + _STABLE * self._session
+                and now >= session.stalled + _STALLED * self._session
+                and now < session.last_heartbeat + _FRESH * self._session
+                and self._stays(change.leader, now)
+                and (change.stream_id, change.partition) not in self._about_leaders
+            ):
+                yield change
+                found += 1
+                if found == MOVES_AT_ONCE:
+                    return
+
+    def _questioned(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
+        """Return the replicas that report their positions for a partition without leader."""
+        alive = self._state.registry.alive
+        if self._compares(partition) and any(map(alive, partition.elr)):
+            return tuple(filter(alive, partition.replicas))
+        return self._asked(stream, partition)
+
+    def _asked(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
+        """Return the replicas whose positions decide an election; empty if positions do not matter."""
+        brokers = self._state.registry
+        if recoverable(partition, brokers):
+            return partition.last_known
+        allowed = stream.guarantees.unclean_election or (stream.stream_id, partition.id) in self._forced
+        if not allowed or any(brokers.alive(each) for each in partition.elr):
+            return ()
+        return tuple(each for each in partition.replicas if brokers.alive(each))
+
+    def _positions(self, where: PartitionKey, partition: Partition) -> dict[str, Position]:
+        """Return the reported positions that are valid for the current epochs of partition and brokers."""
+        brokers = self._state.brokers
+        return {
+            broker: stated.position
+            for broker, stated in self._stated.get(where, {}).items()
+            if stated.epoch == partition.epoch
+            and broker in brokers
+            and brokers[broker].epoch == stated.broker_epoch
+        }
+
+    # -- consumer groups
+
+    def _coordinators(self, now: float) -> Iterator[Operation]:
+        """Replace the coordinators of groups that are not alive or are marked."""
+        brokers = self._state.brokers
+        staying = [broker for broker in brokers if self._stays(broker, now)]
+        serving = [broker for broker in staying if brokers[broker].serves]
+        gone = {each.id for each in brokers.values() if not each.alive or (serving and each.marked)}
+        orphans = [group for group in self._state.groups.values() if group.coordinator in gone]
+        self._about_groups = {
+            group.group_id: proposed
+            for group in orphans
+            if (proposed := self._about_groups.get(group.group_id)) is not None
+            and proposed.epoch == group.epoch
+            and now < proposed.again
+        }
+        for group in orphans:
+            if not staying or len(self._about_groups) >= CHANGES_AT_ONCE:
+                return
+            if group.group_id not in self._about_groups:
+                proposed = _Proposed(ChangeGroupCoordinator, group.epoch, self._again(now))
+                self._about_groups[group.group_id] = proposed
+                coordinator = choose_coordinator(serving or staying, self._state.coordinated)
+                yield ChangeGroupCoordinator(group.group_id, coordinator, group.epoch)
+
+    # -- the state
+
+    def _look_at_partitions(self, now: float) -> None:
+        """Update the partitions without leader or with an unwanted one, if the state has changed."""
+        if not self._pending_work.update():
+            return
+        leaderless = self._pending_work.leaderless
+        self._leaderless_since = {where: self._leaderless_since.get(where, now) for where in leaderless}
+        for where in self._stated.keys() - leaderless.keys():
+            del self._stated[where]
+
+    def _partitions(self) -> Iterator[tuple[Stream, Partition]]:
+        for stream in self._state.streams.values():
+            for partition in stream.partitions:
+                yield stream, partition
+
+    def _led(self) -> dict[str, int]:
+        """Return the number of partitions that each broker leads. The caller may change it."""
+        return {broker: self._state.load(broker).leaders for broker in self._state.brokers}
+
+    def _again(self, now: float) -> float:
+        return now + _AGAIN * self._session
+
+
+def _done(proposed: _Proposed, record: Broker, in_sync: bool) -> bool:
+    """Whether the broker has the state that the operation wanted, or another run. `in_sync`: whether any of
+    its replicas is in an ISR."""
+    if record.epoch != proposed.epoch or record.state is BrokerState.REMOVED:
+        return True
+    if proposed.kind in (UnfenceBroker, AdmitBroker):
+        return record.alive
+    if proposed.kind is FenceBroker:
+        return not record.alive and not in_sync
+    return record.state is not BrokerState.ACTIVE
+
+
+def _most(positions: Mapping[str, Position]) -> str:
+    """Return the most complete replica; of equal ones, the one with the most on disk; "" if there is none."""
+    if not positions:
+        return ""
+    by_synced = sorted(positions, key=lambda each: (-positions[each].synced_offset, each))
+    return most_complete(
+        {each: (position.last_epoch, position.next_offset) for each, position in positions.items()},
+        tuple(by_synced),
+    )

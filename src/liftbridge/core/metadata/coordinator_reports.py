@@ -1,0 +1,63 @@
+"""Counts reports that the coordinator of a consumer group does not respond.
+
+A member that has not reached its coordinator for a while reports it. When more than half of the members have,
+another coordinator is chosen. The controller counts in memory. A new controller starts at zero, because
+members repeat their reports.
+
+Invariants:
+- Each member counts once, and only while it is a member.
+- Reports about one coordinator never count against the next: whoever replaces the coordinator clears them.
+- Reports are dropped if none has arrived within the timeout, so that occasional ones do not add up.
+- There are never more reports than members. Whoever ends a group clears its reports.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from liftbridge.core.metadata.groups import Group
+
+
+@dataclass
+class _Collected:
+    """The members that reported the coordinator of a group, and the time of the last report."""
+
+    coordinator: str
+    last: float
+    reporters: set[str] = field(default_factory=set)
+
+
+class CoordinatorReports:
+    """Counts reports. `timeout` is in the unit of the times that callers pass."""
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._collected: dict[str, _Collected] = {}
+
+    def add(self, group: Group, consumer_id: str, now: float) -> bool:
+        """A member reports the coordinator of its group. Returns whether a majority has reported it.
+
+        Arguments:
+            group: the group; the report concerns its current coordinator.
+            consumer_id: the member.
+            now: the time.
+        """
+        collected = self._collected.get(group.group_id)
+        if (
+            collected is None
+            or collected.coordinator != group.coordinator
+            or now - collected.last > self._timeout
+        ):
+            collected = self._collected[group.group_id] = _Collected(group.coordinator, now)
+        collected.last = now
+        collected.reporters.add(consumer_id)
+        collected.reporters.intersection_update(group.members)
+        return 2 * len(collected.reporters) > len(group.members)
+
+    def forget(self, group_id: str) -> None:
+        """The coordinator of the group has changed, or the group has ended."""
+        self._collected.pop(group_id, None)
+
+    def clear(self) -> None:
+        """Drop all reports, because the controller has changed."""
+        self._collected.clear()

@@ -1,0 +1,238 @@
+"""Elects the leaders of partitions, and updates the in-sync replicas when one leaves.
+
+Pure functions from one immutable partition to the next. The candidates, in this order:
+
+1. In-sync replicas. They have every committed message.
+2. Eligible leader replicas (ELR, KIP-966). If a replica leaves the ISR and too few stay to commit anything,
+   it still has every committed message, as long as they are too few. So it is remembered for that time.
+   Its disk may have lost something since, so the controller first compares it with the other replicas
+   (`comparison.py`).
+3. The most complete of the last known replicas, if both sets are empty because all members came back without
+   their unsynced messages. If there was one, it leads again by itself. If there were several, all have to be
+   active and report their positions (`most_complete`), as in KIP-966's balanced recovery.
+4. Any replica, only if the stream or an operator allows it: the most complete one (`most_complete`).
+
+Cases 3 and 4 may lose committed messages. The partition records them (`unclean_epoch`).
+
+Invariants:
+- A leader is alive (`Broker.alive`: active or draining) and in sync. Without a leader, the ISR is empty.
+- A leader epoch is the index of the operation that elected the leader, even if the same replica led before.
+- A replica that may lack committed messages is neither in sync nor eligible.
+- With `min_isr` in-sync replicas nobody else is eligible, because they commit without the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+
+from liftbridge.core.metadata.brokers import Brokers, BrokerState
+from liftbridge.core.metadata.model import Guarantees, Partition
+
+
+class Loss(Enum):
+    """The records that a replica may have lost."""
+
+    NONE = 0
+    UNSYNCED = 1  # records that were not synced
+    ANYTHING = 2
+
+
+@dataclass(slots=True)
+class Electorate:
+    """The conditions of an election that do not depend on the partition.
+
+    Attributes:
+        brokers: the registry.
+        led: number of partitions that each broker leads; elections update it.
+        wish: the leader that the proposer suggests; "" for none.
+        compares: whether logs of eligible replicas are compared before one of them leads.
+    """
+
+    brokers: Brokers
+    led: Mapping[str, int] = field(default_factory=dict)
+    wish: str = ""
+    compares: bool = False
+
+    def best(self, partition: Partition, candidates: Iterable[str]) -> str:
+        """Return the candidate that should lead, or "" if none can.
+
+        Brokers that give up leaderships are the last choice, above all those that are about to stop. Among
+        the others, precedence has the proposer's suggestion, then the preferred leader, then the one with the
+        fewest leaderships, then one in another rack than the last leader.
+        """
+        records = self.brokers.by_id
+        rack = records[partition.leader].rack if partition.leader in records else ""
+
+        def order(broker: str) -> tuple[bool, bool, bool, bool, int, bool, str]:
+            record = records[broker]
+            return (
+                not record.serves,
+                record.state is not BrokerState.ACTIVE,
+                broker != self.wish,
+                partition.replicas[:1] != (broker,),
+                self.led.get(broker, 0),
+                record.rack == rack,
+                broker,
+            )
+
+        alive = [broker for broker in candidates if self.brokers.alive(broker)]
+        return min(alive, key=order, default="")
+
+
+def most_complete(positions: Mapping[str, tuple[int, int]], preferred: Collection[str] = ()) -> str:
+    """Return the new leader for an unclean election: the replica with the highest (last epoch, next offset),
+    as in KIP-1275.
+
+    Arguments:
+        positions: the position of each live replica; not empty.
+        preferred: among equal replicas, the earlier one in this list wins.
+    """
+    ranks = {broker: rank for rank, broker in enumerate(preferred)}
+
+    def order(broker: str) -> tuple[int, int, int, str]:
+        epoch, next_offset = positions[broker]
+        return -epoch, -next_offset, ranks.get(broker, len(ranks)), broker
+
+    return min(positions, key=order)
+
+
+def with_isr(partition: Partition, members: Collection[str], guarantees: Guarantees) -> Partition:
+    """Return the partition with a new ISR and the resulting eligible replicas.
+
+    If the ISR has fewer than `min_isr` members, those that leave it become eligible, and eligible ones stay
+    so.
+    """
+    isr = tuple(broker for broker in partition.replicas if broker in members)
+    if len(isr) >= guarantees.min_isr:
+        return partition._replace(isr=isr, elr=(), last_known=())
+    eligible = {*partition.elr, *partition.isr} - set(isr)
+    return partition._replace(
+        isr=isr,
+        elr=tuple(broker for broker in partition.replicas if broker in eligible),
+        last_known=_others(partition.last_known, *isr),
+    )
+
+
+def led_by(partition: Partition, leader: str, index: int, guarantees: Guarantees) -> Partition:
+    """Return the partition with a leader that has every committed message. `index` is that of the
+    operation."""
+    assert leader in partition.isr or leader in partition.elr, (leader, partition)
+    if leader not in partition.isr:
+        partition = with_isr(partition, {*partition.isr, leader}, guarantees)
+    return partition._replace(leader=leader, leader_epoch=index, epoch=index)
+
+
+def led_uncleanly_by(partition: Partition, leader: str, index: int) -> Partition:
+    """Return the partition with a leader that may lack committed messages. `index` is that of the
+    operation."""
+    return partition._replace(
+        leader=leader,
+        isr=(leader,),
+        elr=(),
+        leader_epoch=index,
+        epoch=index,
+        last_known=(),
+        unclean_epoch=index,
+    )
+
+
+def offline(partition: Partition, index: int, guarantees: Guarantees) -> Partition:
+    """Return the partition without a leader. The in-sync replicas become eligible."""
+    partition = with_isr(partition, (), guarantees)
+    return partition._replace(leader="", leader_epoch=index, epoch=index)
+
+
+def running(partition: Partition, index: int, guarantees: Guarantees) -> Partition:
+    """Return a paused partition that runs again. It has no leader yet if the logs have to be compared."""
+    partition = partition._replace(paused=False)
+    if not partition.compares_on_resume:
+        return partition
+    return offline(partition._replace(compares_on_resume=False), index, guarantees)
+
+
+def elected(
+    partition: Partition, index: int, guarantees: Guarantees, electorate: Electorate, *, not_by: str = ""
+) -> Partition:
+    """Return the partition after an automatic election; it is offline if there is no candidate.
+
+    `not_by` is excluded.
+    """
+    leader = electorate.best(partition, _others(partition.isr, not_by))
+    if not leader:
+        # No in-sync replica is alive, so they become eligible, like those that left the ISR earlier.
+        partition = with_isr(partition, (), guarantees)
+        if not electorate.compares or len(partition.replicas) == 1:
+            leader = electorate.best(partition, _others(partition.elr, not_by))
+    if leader:
+        return led_by(partition, leader, index, guarantees)
+    if recoverable(partition, electorate.brokers) and len(partition.last_known) == 1 and not not_by:
+        return led_uncleanly_by(partition, partition.last_known[0], index)
+    return offline(partition, index, guarantees)
+
+
+def without(
+    partition: Partition,
+    broker: str,
+    index: int,
+    guarantees: Guarantees,
+    electorate: Electorate,
+    *,
+    loss: Loss,
+) -> Partition:
+    """Return the partition after a replica left the ISR. The same object if nothing changes.
+
+    Arguments:
+        broker: the broker of the replica.
+        index: the index of the operation.
+        loss: what the replica may lack. If it may lack anything, it must not lead before it has caught up.
+    """
+    leads = partition.leader == broker
+    trusted = {*partition.isr, *(partition.elr if loss is not Loss.NONE else ())}
+    if loss is Loss.ANYTHING:
+        trusted.update(partition.last_known)
+    if not leads and broker not in trusted:
+        return partition
+    left = with_isr(partition, _others(partition.isr, broker), guarantees)
+    if loss is not Loss.NONE:
+        known = _others(left.last_known, broker)
+        if loss is Loss.UNSYNCED and len(left.isr) < guarantees.min_isr:
+            known = (*known, broker)
+        left = left._replace(elr=_others(left.elr, broker), last_known=known)
+    if not leads:
+        return left._replace(epoch=index)
+    # The leader epoch ends even if no other replica can lead.
+    return elected(left, index, guarantees, electorate, not_by=broker)
+
+
+def restarted(
+    partition: Partition, broker: str, index: int, guarantees: Guarantees, electorate: Electorate
+) -> Partition:
+    """Return the partition after a restart of a replica that has lost nothing. The same object if nothing
+    changes.
+
+    The replica stays in the ISR, so nothing is committed without it. If all replicas restart and one does not
+    return, the others therefore have every committed message. But it loses its leaderships.
+    """
+    if partition.leader != broker:
+        return partition
+    return elected(partition, index, guarantees, electorate, not_by=broker)
+
+
+def recoverable(partition: Partition, brokers: Brokers) -> bool:
+    """Whether the most complete of the last known replicas may lead.
+
+    This is the case if no complete replica is left, and all last known ones are alive and can report their
+    positions.
+    """
+    return bool(
+        not partition.isr
+        and not partition.elr
+        and partition.last_known
+        and all(brokers.alive(broker) for broker in partition.last_known)
+    )
+
+
+def _others(brokers: Iterable[str], *without: str) -> tuple[str, ...]:
+    return tuple(each for each in brokers if each not in without)

@@ -1,0 +1,68 @@
+"""The erased messages of a partition, as the metadata remembers them.
+
+Each replica hides the remembered offsets and removes their messages from its files, whenever it gets them.
+The metadata must not grow without bound. So it forgets the oldest erasures, once every replica has confirmed
+that they are complete. Erasures are counted, and each log stores how many it has completed. A log with fewer
+than were forgotten is an old copy, and is replaced (`broker/partitions/eraser.py`).
+
+Invariants:
+- A partition remembers its latest `KEPT` erasures, and at most `MAX_REMEMBERED`.
+- An erasure is forgotten only if all current replicas have confirmed it.
+- A repeated operation changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from liftbridge.core.metadata.model import Erasures, Partition, Stream
+from liftbridge.core.metadata.stream_operations import EraseMessages
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.util.quantities import INT64_MAX
+
+# Applying an operation depends on these numbers, so they never change.
+KEPT = 1000
+MAX_AT_ONCE = 1000
+MAX_REMEMBERED = KEPT + MAX_AT_ONCE
+
+
+def check_offsets(offsets: Collection[int]) -> None:
+    """Check the offsets of one request or operation. Raises MetadataError INVALID_ARGUMENT."""
+    if not 1 <= len(offsets) <= MAX_AT_ONCE:
+        raise invalid(f"name between 1 and {MAX_AT_ONCE} offsets at a time, not {len(offsets)}")
+    for offset in offsets:
+        if not 0 <= offset < INT64_MAX:
+            raise invalid(f"{offset} is not the offset of a message")
+
+
+def check_room(stream: Stream, operation: EraseMessages) -> None:
+    """Raise MetadataError if an operation is invalid, or if the partition would remember too much."""
+    check_offsets(operation.offsets)
+    partition = stream.partitions[operation.partition]
+    if len(_after(partition, operation).offsets) > MAX_REMEMBERED:
+        raise MetadataError(
+            MetadataCode.RESOURCE_EXHAUSTED,
+            f"nothing was erased: partition {partition.id} of stream {stream.name!r} can remember "
+            f"{MAX_REMEMBERED} erasures that a replica has not completed; start or remove the servers that "
+            "`liftbridge cluster status` names",
+        )
+
+
+def with_erased(stream: Stream, operation: EraseMessages) -> Stream:
+    """Return the stream after an operation that has passed its check."""
+    partitions = list(stream.partitions)
+    partition = partitions[operation.partition]
+    partitions[partition.id] = partition._replace(erasures=_after(partition, operation))
+    return replace(stream, partitions=tuple(partitions))
+
+
+def _after(partition: Partition, operation: EraseMessages) -> Erasures:
+    before = partition.erasures
+    offsets = tuple(dict.fromkeys((*before.offsets, *operation.offsets)))
+    if offsets == before.offsets:
+        return before
+    # A replica may have been added since the others have confirmed.
+    confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
+    dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
+    return Erasures(offsets[dropped:], before.forgotten + dropped, max(before.end, max(offsets) + 1))

@@ -1,0 +1,191 @@
+"""Feature levels, which allow rolling upgrades and rollbacks.
+
+A broker cannot skip an operation that it does not know, because its state would then differ from all others.
+So each operation has a level, each broker registers with the highest level that it supports, and the cluster
+has a level in effect: the highest one of the operations that it has applied.
+
+`FinishUpgrade` raises the level in effect. Until then the cluster uses only what the previous release knows
+(`ClusterState.usable_level`), so that every server can go back to it. docs/internals/replication.md describes
+what a new operation needs.
+
+Invariants:
+- The level of an operation never changes, and neither does the meaning of a level.
+- An operation is refused if a registered broker does not support it, and so is a broker that does not support
+  the level in effect. Both rules are checked when an operation is applied, so nobody can bypass them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+
+from liftbridge.core.metadata.broker_operations import (
+    AdmitBroker,
+    Mark,
+    MarkBroker,
+    RegisterBroker,
+    WithdrawReplicas,
+)
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.mirror_operations import FollowSource, MirrorOperation, PromoteMirror
+from liftbridge.core.metadata.operations import (
+    AddPartitions,
+    CreateStream,
+    DeleteStream,
+    FinishUpgrade,
+    JoinGroup,
+    Operation,
+)
+from liftbridge.core.metadata.replica_operations import Balance, ChangeLeaders, Mode, ReassignPartitions
+from liftbridge.core.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.stream_settings import FIELDS
+
+# The feature level of this version.
+FEATURE_LEVEL = 5
+# Releases below this level have no `FinishUpgrade`. They use a feature as soon as all brokers support it.
+EXPLICIT_UPGRADE_LEVEL = 5
+# From this level on, a replica that was absent leads only after a comparison of the logs.
+COMPARISON_LEVEL = 2
+# From this level on, the replicas of paused partitions stay in sync like others.
+PAUSED_REPLICATION_LEVEL = 4
+# From this level on, logs may have the numbers of producers.
+NUMBERS_LEVEL = 4
+# From this level on, leaders drop the copies of messages that a leader has stored directly.
+MARKS_LEVEL = 4
+# From this level on, servers keep the state of queues and store their dead letters.
+QUEUES_LEVEL = 4
+# From this level on, streams may be mirrors.
+MIRRORS_LEVEL = 4
+# From this level on, mirrors follow the settings and consumers of their sources, and queues can be imported.
+FOLLOWING_LEVEL = 5
+
+# The releases that have raised the level, by their levels.
+_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
+
+# What operators miss below a level. Guarantees need it in effect, and features only need it usable.
+_GUARANTEES = {
+    COMPARISON_LEVEL: "comparison of the logs before a restarted replica leads",
+    NUMBERS_LEVEL: "exactly-once publishing and the direct path",
+}
+_FEATURES = {
+    3: "editing and purging streams",
+    4: "deduplication by message id, work queues, mirrors, erasing messages, several subjects per stream",
+    5: "pausing, moving and restoring queues, delayed jobs without a limit, mirrors that copy consumer "
+    "state, settings and erasures",
+}
+
+# Every version supports the operations that are not listed.
+_LEVELS: dict[type[object], int] = {
+    MarkBroker: 1,
+    AddPartitions: 1,
+    Balance: 1,
+    AdmitBroker: COMPARISON_LEVEL,
+    PurgeStream: 3,
+    EraseMessages: 4,
+    ReassignPartitions: 1,  # the first version could decode it, but did not use it and ended it differently
+}
+
+
+def level_of(operation: Operation) -> int:
+    """Return the feature level that a broker needs to apply an operation."""
+    if isinstance(operation, FinishUpgrade):
+        return operation.level
+    if isinstance(operation, FollowSource) or (isinstance(operation, PromoteMirror) and operation.state_ns):
+        return FOLLOWING_LEVEL
+    if isinstance(operation, CreateStream) and operation.mirror:
+        return FOLLOWING_LEVEL if operation.mirror.followed else MIRRORS_LEVEL
+    if isinstance(operation, MirrorOperation):
+        return MIRRORS_LEVEL
+    if isinstance(operation, RegisterBroker) and operation.returns:
+        return 4  # earlier versions refuse a broker that was removed
+    if isinstance(operation, JoinGroup) and (operation.instance or operation.replaced):
+        return 4  # earlier versions refuse a consumer that is a member already
+    if isinstance(operation, WithdrawReplicas) and operation.leader_epochs:
+        return 1  # the first version ignored them
+    if isinstance(operation, CreateStream) and operation.more_subjects:
+        return 4  # earlier versions would record only the first subject
+    if isinstance(operation, EditStream) and (operation.add_subjects or operation.remove_subjects):
+        return 4
+    if isinstance(operation, CreateStream):
+        return _level_of_settings(operation.settings.given())
+    if isinstance(operation, EditStream):
+        return max(3, _level_of_settings({*operation.settings.given(), *operation.reset}))
+    if isinstance(operation, DeleteStream) and operation.noted:
+        return 2  # earlier versions kept only the UUID of a deleted stream
+    if isinstance(operation, ChangeLeaders) and any(
+        change.mode is Mode.COMPARED for change in operation.changes
+    ):
+        return COMPARISON_LEVEL
+    return _LEVELS.get(type(operation), 0)
+
+
+def _level_of_settings(names: Container[str]) -> int:
+    """Versions that do not know a setting would drop it in their next snapshot."""
+    return max((setting.level for name, setting in FIELDS.items() if name in names), default=0)
+
+
+def check_level(operation: Operation, level: int, brokers: Iterable[Broker]) -> None:
+    """Raise FAILED_PRECONDITION if a broker does not support the operation, or if the broker that it admits
+    does not support the applied ones.
+
+    Arguments:
+        level: the level that the cluster already needs.
+        brokers: all registered brokers.
+    """
+    if isinstance(operation, RegisterBroker):
+        if operation.feature_level < level:
+            raise _failed(
+                f"the cluster uses feature level {level}, and the version of liftbridge that broker "
+                f"{operation.broker!r} runs has {operation.feature_level}; start a newer one there"
+            )
+        if not operation.returns:
+            return
+    needed = level_of(operation)
+    if needed > level:
+        check_support(needed, (broker for broker in brokers if not _is_removed(operation, broker)))
+
+
+def check_support(level: int, brokers: Iterable[Broker], feature: str = "this") -> None:
+    """Raise FAILED_PRECONDITION if a broker does not support the level that a feature needs."""
+    for broker in brokers:
+        if broker.feature_level < level and broker.state is not BrokerState.REMOVED:
+            raise _failed(
+                f"broker {broker.id!r} runs a version of liftbridge that does not know {feature} yet "
+                f"(feature level {broker.feature_level}, needed is {level}); start a newer one there first"
+            )
+
+
+def first_release_with(level: int) -> str:
+    """Return the version of the first release that supports a level, or "" for a future one."""
+    return next((version for supported, version in _RELEASES.items() if supported >= level), "")
+
+
+def disabled_features(in_effect: int, usable: int) -> list[str]:
+    """Describe what is off in a cluster with these levels (`ClusterState`), for people."""
+    guarantees = [text for level, text in _GUARANTEES.items() if level > in_effect]
+    return guarantees + [text for level, text in _FEATURES.items() if level > usable]
+
+
+def supported_level(brokers: Iterable[Broker]) -> int:
+    """Return the highest level that all brokers support."""
+    levels = (broker.feature_level for broker in brokers if broker.state is not BrokerState.REMOVED)
+    return min(levels, default=FEATURE_LEVEL)
+
+
+def replicates_paused(brokers: Iterable[Broker]) -> bool:
+    """Whether the replicas of paused partitions stay in sync: all active brokers have to support that."""
+    return all(broker.feature_level >= PAUSED_REPLICATION_LEVEL for broker in brokers if broker.alive)
+
+
+def _is_removed(operation: Operation, broker: Broker) -> bool:
+    """Whether the operation removes this dead broker, which then does not need to support it."""
+    return (
+        isinstance(operation, MarkBroker)
+        and operation.mark is Mark.REMOVED
+        and operation.broker == broker.id
+        and not broker.alive
+    )
+
+
+def _failed(text: str) -> MetadataError:
+    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)

@@ -1,0 +1,38 @@
+"""Chooses who leads the partitions of a broker that gives up its leaderships.
+
+Pure: from the current metadata to the changes that the broker then proposes.
+
+Tests: tests/system/clustering/test_leadership_transfer.py, tests/system/clustering/test_storage_failover.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from liftbridge.core.metadata.elections import Electorate
+from liftbridge.core.metadata.replica_operations import LeaderChange
+from liftbridge.core.metadata.state import ClusterState
+
+
+def successors(
+    state: ClusterState, broker: str, may_lead: Callable[[str], bool], *, paused: bool = True
+) -> list[LeaderChange]:
+    """Return the change for each partition that a broker leads and another in-sync replica can lead.
+
+    Arguments:
+        may_lead: whether another broker is fit to lead now.
+        paused: whether paused partitions get another leader, too.
+    """
+    led = {each: state.load(each).leaders for each in state.brokers}
+    electorate = Electorate(state.registry, led)
+    changes = []
+    for stream in state.streams.values():
+        for partition in stream.partitions:
+            if partition.leader != broker or (partition.paused and not paused):
+                continue
+            fit = [each for each in partition.isr if each != broker and may_lead(each)]
+            successor = electorate.best(partition, fit)
+            if successor:
+                led[successor] += 1
+                changes.append(LeaderChange(stream.stream_id, partition.id, partition.epoch, successor))
+    return changes

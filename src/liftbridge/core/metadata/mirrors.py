@@ -1,0 +1,126 @@
+"""The effect of operations on a mirror: from one immutable value to the next.
+
+A mirror is a stream whose leaders copy a stream of another cluster (`broker/mirrors/`). A promotion has two
+steps. `StopMirror` ends the copying, so that the leaders can tell where their partitions end. `PromoteMirror`
+records these offsets, and makes the stream an ordinary one.
+
+Invariants:
+- All partitions of a mirror are readonly, and only a promotion changes that.
+- A mirror that has stopped never copies again, and neither does a partition that has diverged.
+- A setting that was chosen for the mirror does not follow the source until it is reset.
+- A promotion begins a new leader epoch in each partition. So no leadership both copies and records.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from liftbridge.core.metadata import stream_changes
+from liftbridge.core.metadata.mirror_operations import (
+    CheckMirror,
+    FollowSource,
+    MirrorOperation,
+    PromoteMirror,
+    StopMirror,
+)
+from liftbridge.core.metadata.model import OWN_SUBJECTS, Followed, Mirror, SourceCheck, Stream, StreamSettings
+from liftbridge.core.metadata.pausing import no_such_partition
+from liftbridge.core.metadata.stream_operations import EditStream
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.stream_settings import FIELDS
+
+
+def created(stream: Stream, mirror: Mirror) -> Stream:
+    """Return a new stream as a mirror."""
+    partitions = tuple(each._replace(readonly=True) for each in stream.partitions)
+    return replace(stream, partitions=partitions, mirror=mirror)
+
+
+def mirror_of(stream: Stream) -> Mirror:
+    """Return what a stream copies. Raises MetadataError FAILED_PRECONDITION if it is no mirror."""
+    if stream.mirror is None:
+        text = f"stream {stream.name!r} is no mirror; `liftbridge mirror list` shows those that are"
+        raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return stream.mirror
+
+
+def refuse_mirror(stream: Stream, consequence: str) -> None:
+    """Raise MetadataError FAILED_PRECONDITION if a stream is a mirror."""
+    if stream.mirror is not None:
+        raise MetadataError(
+            MetadataCode.FAILED_PRECONDITION,
+            f"stream {stream.name!r} is a mirror of {stream.mirror.source}, so {consequence}; "
+            f"`liftbridge mirror promote {stream.name}` turns it into an ordinary stream",
+        )
+
+
+def check_change(stream: Stream, operation: MirrorOperation) -> None:
+    """Raise the MetadataError with which `changed` would be wrong."""
+    mirror = mirror_of(stream)
+    if isinstance(operation, CheckMirror) and operation.check.partition >= len(stream.partitions):
+        raise no_such_partition(stream, operation.check.partition)
+    if isinstance(operation, FollowSource):
+        stream_changes.check_change(stream, edit_for(stream, operation))
+    if isinstance(operation, PromoteMirror):
+        epochs = tuple(each.leader_epoch for each in stream.partitions)
+        if not mirror.stopped or epochs != operation.leader_epochs:
+            text = f"the leaders of mirror {stream.name!r} have changed since they were asked; ask again"
+            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+
+
+def changed(index: int, stream: Stream, operation: MirrorOperation) -> Stream:
+    """The stream as an operation, which has passed its check, makes it."""
+    mirror = mirror_of(stream)
+    if isinstance(operation, StopMirror):
+        return replace(stream, mirror=replace(mirror, stopped=True))
+    if isinstance(operation, CheckMirror):
+        return replace(stream, mirror=_checked(mirror, operation.check))
+    if isinstance(operation, FollowSource):
+        followed = replace(operation.followed, own=(mirror.followed or operation.followed).own)
+        edited = stream_changes.changed(index, stream, edit_for(stream, operation))
+        return replace(edited, mirror=replace(mirror, followed=followed))
+    partitions = tuple(
+        each._replace(readonly=False, leader_epoch=index, epoch=index) for each in stream.partitions
+    )
+    return replace(
+        stream,
+        partitions=partitions,
+        mirror=None,
+        promoted_at=operation.next_offsets,
+        promoted_state_ns=operation.state_ns,
+    )
+
+
+def edit_for(stream: Stream, operation: FollowSource) -> EditStream:
+    """Return the changes of the source that apply to a mirror."""
+    before, after = mirror_of(stream).followed or Followed(own=operation.followed.own), operation.followed
+    differing = {
+        name: getattr(operation.settings, name)
+        for name, setting in FIELDS.items()
+        if name not in before.own
+        and not setting.fixed
+        and getattr(operation.settings, name) != getattr(stream.settings, name)
+    }
+    added = tuple(each for each in after.subjects if each not in before.subjects)
+    removed = tuple(each for each in before.subjects if each not in (stream.subject, *after.subjects))
+    if OWN_SUBJECTS in before.own:
+        added = removed = ()
+    reset = tuple(name for name, value in differing.items() if value is None)
+    return EditStream(
+        stream.name,
+        stream.stream_id,
+        StreamSettings(**differing),
+        reset,
+        operation.guarantees,
+        added,
+        removed,
+    )
+
+
+def _checked(mirror: Mirror, new: SourceCheck) -> Mirror:
+    old = mirror.check_of(new.partition)
+    both = SourceCheck(
+        new.partition, max(old.unclean_epoch, new.unclean_epoch), old.divergence or new.divergence
+    )
+    others = (each for each in mirror.checks if each.partition != new.partition)
+    return replace(mirror, checks=tuple(sorted([*others, both])))

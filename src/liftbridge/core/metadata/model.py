@@ -1,0 +1,386 @@
+"""Streams and partitions in the metadata: immutable values.
+
+The state machine replaces these values and never changes them. So a `Stream` is always a consistent version,
+and another thread can write a snapshot.
+
+A UUID identifies a stream. If a stream is deleted and another is created with the same name, it gets another
+UUID. So their files and messages are never confused.
+"""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import asdict, dataclass
+from typing import Any, NamedTuple, TypeAlias
+
+from liftbridge.proto import api_pb2, internal_pb2
+from liftbridge.protocol.stream_settings import FIELDS
+from liftbridge.protocol.stream_settings import StreamSettings as StreamSettings
+
+PartitionKey: TypeAlias = tuple[uuid.UUID, int]
+"""A partition: the UUID of its stream, and its number."""
+
+
+@dataclass(frozen=True, slots=True)
+class Times:
+    """First and latest time of a change, in ns since the epoch; 0 = never."""
+
+    first_ns: int = 0
+    latest_ns: int = 0
+
+    def noted(self, now_ns: int) -> Times:
+        """Return the times after one more change."""
+        return Times(self.first_ns or now_ns, now_ns)
+
+
+# Shared by all unchanged partitions, which are most of them.
+NEVER = Times()
+
+
+@dataclass(frozen=True, slots=True)
+class Guarantees:
+    """The settings that elections depend on. They are the same on all servers, independent of the
+    configuration.
+
+    Attributes:
+        min_isr: nothing is committed with fewer in-sync replicas. A partition with fewer replicas than that
+            needs all of them (`Partition.required_isr`).
+        unclean_election: whether a replica that may lack committed messages can lead if no other can.
+        synced: whether a message counts as replicated only when it is on disk. Then a power failure loses no
+            committed message.
+    """
+
+    min_isr: int = 1
+    unclean_election: bool = False
+    synced: bool = False
+
+
+# Shared by the streams with default settings.
+NO_MORE = Guarantees()
+
+
+@dataclass(frozen=True, slots=True)
+class Erasures:
+    """The erased messages of a partition (`erasures.py`).
+
+    Attributes:
+        offsets: those of the latest erasures, the oldest erasure first.
+        forgotten: the number of earlier erasures. Every replica has completed them.
+        end: one more than the highest offset that was ever erased.
+    """
+
+    offsets: tuple[int, ...] = ()
+    forgotten: int = 0
+    end: int = 0
+
+    @property
+    def count(self) -> int:
+        """The number of all erasures so far."""
+        return self.forgotten + len(self.offsets)
+
+
+# Shared by the partitions without erased messages.
+NO_ERASURES = Erasures()
+
+
+class Partition(NamedTuple):
+    """A partition of a stream.
+
+    It is not a dataclass, whose `replace` takes six times as long: when a broker dies, thousands are replaced
+    at once.
+
+    Attributes:
+        id: its number in the stream, from 0.
+        replicas: ids of the brokers that have a replica, the preferred leader first.
+        isr: the in-sync replicas, including the leader; empty if there is no leader.
+        leader: id of its leader; "" if it has none and is offline.
+        leader_epoch: index of the operation that elected this leader or removed the last one. It fences
+            earlier leaders.
+        epoch: index of the operation that last changed replicas, isr or leader.
+        paused: whether its resources are released until it is resumed.
+        readonly: whether it refuses new messages.
+        pause_times: when it was paused or resumed.
+        readonly_times: when it became readonly or writable.
+        elr: eligible leader replicas (KIP-966). They left the ISR when it had too few members to commit
+            anything, so they have every committed message.
+        last_known: replicas that were in sync or eligible at the last time when enough were, and have lost
+            unsynced messages since. If no complete replica is left, the most complete of them has the most
+            messages.
+        unclean_epoch: leader epoch of the last election that may have lost committed messages; 0 for none.
+        adding: the replicas that a reassignment adds, until they are in sync.
+        removing: the replicas that it removes then.
+        running_for_move: whether the partition is paused but runs during its reassignment, because new
+            replicas need a leader. It is paused again afterwards.
+        purged: messages below this offset were removed by request. A log may still have them, but hides them.
+        compares_on_resume: whether a broker of a replica has restarted while the partition was paused. Its
+            log may lack messages, so a resume first compares the logs.
+        erasures: the messages that were erased by request. A log may still have them, but hides them.
+    """
+
+    id: int
+    replicas: tuple[str, ...]
+    isr: tuple[str, ...]
+    leader: str
+    leader_epoch: int
+    epoch: int
+    paused: bool = False
+    readonly: bool = False
+    pause_times: Times = NEVER
+    readonly_times: Times = NEVER
+    elr: tuple[str, ...] = ()
+    last_known: tuple[str, ...] = ()
+    unclean_epoch: int = 0
+    adding: tuple[str, ...] = ()
+    removing: tuple[str, ...] = ()
+    running_for_move: bool = False
+    purged: int = 0
+    compares_on_resume: bool = False
+    erasures: Erasures = NO_ERASURES
+
+    @property
+    def moving(self) -> bool:
+        """Whether a reassignment is in progress."""
+        return bool(self.adding or self.removing)
+
+    @property
+    def target(self) -> tuple[str, ...]:
+        """The replicas, or those after the current reassignment."""
+        return tuple(broker for broker in self.replicas if broker not in self.removing)
+
+    def required_isr(self, guarantees: Guarantees) -> int:
+        """Return how many replicas have to be in sync before a message is committed: the minimum ISR of the
+        stream, and at most all replicas.
+
+        Replicas that a reassignment adds do not count yet. But once a replica has left the ISR, it may be
+        eligible to lead. Then nothing may be committed without it, so all replicas count.
+        """
+        left = self.elr or self.last_known
+        return min(guarantees.min_isr, len(self.replicas) - (0 if left else len(self.adding)))
+
+
+class SourceCheck(NamedTuple):
+    """The result of comparing a partition of a mirror with its source.
+
+    Attributes:
+        partition: its id.
+        unclean_epoch: the last unclean election in the source that has lost nothing that the mirror has.
+        divergence: why the partition is not copied any more. Empty while it is.
+    """
+
+    partition: int
+    unclean_epoch: int = 0
+    divergence: str = ""
+
+
+# In `Followed.own`: the mirror records other subjects than its source.
+OWN_SUBJECTS = "subjects"
+
+
+@dataclass(frozen=True, slots=True)
+class Followed:
+    """What a mirror has taken over from its source besides messages.
+
+    Attributes:
+        subjects: those that the source had. A change of them is applied to the mirror's subjects.
+        own: the settings that were chosen for the mirror, and so do not follow the source.
+        state_ns: the consumer state is at least as recent as this time. 0 if it was never copied.
+        all_state: whether the source exports all kinds of state. Older versions export only cursors.
+        dead_letters: whether the mirror `<name>.dead` has the dead letters of this one.
+        erasures: by partition, how many erasures of the source were applied. Trailing zeros are omitted.
+    """
+
+    subjects: tuple[str, ...] = ()
+    own: frozenset[str] = frozenset()
+    state_ns: int = 0
+    all_state: bool = False
+    dead_letters: bool = False
+    erasures: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Mirror:
+    """What a mirror copies (`mirrors.py`). It has no address and no secret: each server has its own.
+
+    Attributes:
+        source: the name of the other cluster in the configuration of the servers.
+        stream: the name of the stream there.
+        creation_ns: when that stream was created. It tells it from a later one with the same name.
+        stopped: whether a promotion has begun. Nothing is copied from then on.
+        checks: of the partitions that have needed one, ordered by id.
+        followed: None until the cluster has `FOLLOWING_LEVEL` and has reached the source.
+    """
+
+    source: str
+    stream: str
+    creation_ns: int
+    stopped: bool = False
+    checks: tuple[SourceCheck, ...] = ()
+    followed: Followed | None = None
+
+    def check_of(self, partition_id: int) -> SourceCheck:
+        found = (each for each in self.checks if each.partition == partition_id)
+        return next(found, SourceCheck(partition_id))
+
+
+@dataclass(frozen=True, slots=True)
+class Stream:
+    """A stream.
+
+    Attributes:
+        name: unique among existing streams.
+        subject: the NATS subject of partition 0; partition N listens on `<subject>.<N>`.
+        group: NATS queue group of the subscriptions, empty for none.
+        stream_id: UUID, never reused; directories and internal addresses contain it.
+        creation_ns: time of its creation, ns since the epoch.
+        settings: its overrides.
+        partitions: by partition id.
+        resume_all: whether a publish to one paused partition resumes them all.
+        guarantees: the settings that elections depend on.
+        mirror: what it copies. None for an ordinary stream.
+        promoted_at: if it was a mirror, the next offsets of its partitions at the promotion.
+        promoted_state_ns: the time of the consumer state that it had then. 0 if none was copied.
+        after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
+        more_subjects: what it records besides `subject`, with the same rule for partitions.
+    """
+
+    name: str
+    subject: str
+    group: str
+    stream_id: uuid.UUID
+    creation_ns: int
+    settings: StreamSettings
+    partitions: tuple[Partition, ...]
+    resume_all: bool = False
+    guarantees: Guarantees = NO_MORE
+    after_deletion: int = 0
+    more_subjects: tuple[str, ...] = ()
+    mirror: Mirror | None = None
+    promoted_at: tuple[int, ...] = ()
+    promoted_state_ns: int = 0
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        return (self.subject, *self.more_subjects)
+
+    def partition_subject(self, partition_id: int) -> str:
+        """Return the subject to which servers publish the messages for a partition."""
+        return f"{self.subject}.{partition_id}" if partition_id else self.subject
+
+    def partition_subjects(self, partition_id: int) -> tuple[str, ...]:
+        """Return all subjects that a partition records, with `partition_subject` first."""
+        if partition_id:
+            return tuple(f"{each}.{partition_id}" for each in self.subjects)
+        return (*self.subjects, *self.zero_subjects)
+
+    @property
+    def zero_subjects(self) -> tuple[str, ...]:
+        """What partition 0 records besides `subjects`, because NATS's `partition()` mapping counts from 0."""
+        if not self.settings.nats_zero_suffix or len(self.partitions) == 1:
+            return ()
+        subjects = self.subjects
+        return tuple(f"{each}.0" for each in subjects if f"{each}.0" not in subjects)
+
+
+def is_unfinished(stream: Stream) -> bool:
+    """Whether a restore has created this stream, and has not ended."""
+    since_creation = Times(stream.creation_ns, stream.creation_ns)
+    return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
+
+
+def subjects_of_request(request: api_pb2.CreateStreamRequest) -> tuple[str, ...]:
+    """Return the different subjects in a client's request. Without any, that is one empty subject."""
+    first = [request.subject] if request.subject or not request.moreSubjects else []
+    return tuple(dict.fromkeys([*first, *request.moreSubjects]))
+
+
+def settings_of_request(request: api_pb2.CreateStreamRequest) -> StreamSettings:
+    """Return the settings in a client's request. A wrapper that is present counts, even with the value 0 or
+    false.
+
+    Texts have no wrapper; an empty one means no setting.
+    """
+    found: dict[str, Any] = {}
+    for name, setting in FIELDS.items():
+        value = getattr(request, setting.request_field)
+        if isinstance(value, str):
+            if value:
+                found[name] = value
+        elif request.HasField(setting.request_field):
+            found[name] = 0 if value.value == -1 and setting.unlimited else value.value
+    return StreamSettings(**found)
+
+
+def request_of_settings(settings: StreamSettings) -> api_pb2.CreateStreamRequest:
+    """A request that asks for these settings: the reverse of `settings_of_request`."""
+    request = api_pb2.CreateStreamRequest()
+    for name, value in settings.given().items():
+        field = FIELDS[name].request_field
+        if isinstance(value, str):
+            setattr(request, field, value)
+        else:
+            getattr(request, field).SetInParent()
+            getattr(request, field).value = value
+    return request
+
+
+def encode_settings(settings: StreamSettings) -> internal_pb2.StreamSettings:
+    return internal_pb2.StreamSettings(**settings.given())
+
+
+def decode_settings(message: internal_pb2.StreamSettings) -> StreamSettings:
+    """Decode settings from `encode_settings`."""
+    return StreamSettings(**{name: getattr(message, name) for name in FIELDS if message.HasField(name)})
+
+
+def encode_mirror(mirror: Mirror | None) -> internal_pb2.Mirror | None:
+    if mirror is None:
+        return None
+    return internal_pb2.Mirror(
+        source=mirror.source,
+        stream=mirror.stream,
+        creation_ns=mirror.creation_ns,
+        stopped=mirror.stopped,
+        checks=[internal_pb2.SourceCheck(**each._asdict()) for each in mirror.checks],
+        followed=None if mirror.followed is None else encode_followed(mirror.followed),
+    )
+
+
+def decode_mirror(message: internal_pb2.Mirror) -> Mirror | None:
+    """Decode the result of `encode_mirror`. An absent message has no source."""
+    if not message.source:
+        return None
+    checks = tuple(
+        SourceCheck(each.partition, each.unclean_epoch, each.divergence) for each in message.checks
+    )
+    followed = decode_followed(message.followed) if message.HasField("followed") else None
+    return Mirror(message.source, message.stream, message.creation_ns, message.stopped, checks, followed)
+
+
+def encode_followed(followed: Followed) -> internal_pb2.Followed:
+    return internal_pb2.Followed(**asdict(followed) | {"own": sorted(followed.own)})
+
+
+def decode_followed(message: internal_pb2.Followed) -> Followed:
+    return Followed(
+        tuple(message.subjects),
+        frozenset(message.own),
+        message.state_ns,
+        message.all_state,
+        message.dead_letters,
+        tuple(message.erasures),
+    )
+
+
+def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:
+    """Encode guarantees; None for the defaults."""
+    if guarantees == NO_MORE:
+        return None
+    return internal_pb2.Guarantees(
+        min_isr=guarantees.min_isr, unclean_election=guarantees.unclean_election, synced=guarantees.synced
+    )
+
+
+def decode_guarantees(message: internal_pb2.Guarantees) -> Guarantees:
+    """Decode guarantees from `encode_guarantees`."""
+    found = Guarantees(message.min_isr or 1, message.unclean_election, message.synced)
+    return NO_MORE if found == NO_MORE else found

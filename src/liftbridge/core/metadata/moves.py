@@ -1,0 +1,324 @@
+"""Plans moves of replicas: those that an operator requests, and those of the controller for brokers that are
+being removed and for an even distribution.
+
+Pure functions of the state. A request is accepted or refused as a whole, with the first error in it. New
+replicas get all messages before old ones are removed (`replicas.py`), so a move cannot lose any. A request is
+also refused if the controller would undo it, or if it could not end while a broker is down.
+
+The internal streams follow the size of the cluster by themselves. They get more replicas when brokers join,
+up to a maximum, and fewer when a broker is removed and no other can replace it.
+
+`next_moves` carries out the request of an operator, a few replicas at a time. It keeps no state: the
+controller calls it again after each change, and a new controller continues where the previous one stopped.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from types import MappingProxyType
+
+from liftbridge.core.metadata.balance import Layout, Step
+from liftbridge.core.metadata.broker_operations import UnregisterBroker
+from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.operations import Operation
+from liftbridge.core.metadata.replica_operations import Balance, Reassignment, ReassignPartitions
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+
+# Number of replicas that a broker gets at a time, because copying them competes with new messages.
+MOVES_PER_BROKER = 2
+# Number of partitions whose replicas only change their order, which is cheap.
+ORDERS_AT_ONCE = 64
+
+_NO_INTERNAL_STREAMS: Mapping[str, int] = MappingProxyType({})
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """The new replicas of a partition.
+
+    Attributes:
+        stream, partition: name of the stream, and number.
+        replicas: ids of brokers, the preferred leader first.
+        before: its current replicas.
+    """
+
+    stream: str
+    partition: int
+    replicas: tuple[str, ...]
+    before: tuple[str, ...] = ()
+
+
+def placed_by_hand(
+    state: ClusterState, moves: Iterable[Move], own: Mapping[str, int] = _NO_INTERNAL_STREAMS
+) -> list[tuple[Move, Reassignment]]:
+    """Return the moves that change something, each with the reassignment that starts it. `own` is as in
+    `next_moves`.
+
+    Raises MetadataError: NOT_FOUND for an unknown stream, partition or broker, INVALID_ARGUMENT for
+        impossible replicas, FAILED_PRECONDITION if a broker takes no replicas, or the move would not last or
+        not end.
+    """
+    found: dict[tuple[str, int], tuple[Move, Reassignment]] = {}
+    for move in moves:
+        stream, partition = state.stream(move.stream), state.partition(move.stream, move.partition)
+        if (stream.name, partition.id) in found:
+            raise invalid(f"partition {partition.id} of stream {stream.name!r} is named twice")
+        _check(state, stream, partition, move.replicas)
+        if move.replicas != partition.target:
+            check_not_balancing(state)
+        if len(move.replicas) < len(partition.target):
+            _check_internal(state, stream, len(move.replicas), own)
+        _check_can_end(state, stream, partition, move.replicas)
+        found[stream.name, partition.id] = _begun(stream, partition, move.replicas)
+    return [each for each in found.values() if each[0].replicas != each[0].before]
+
+
+def resized(
+    state: ClusterState, name: str, factor: int, own: Mapping[str, int] = _NO_INTERNAL_STREAMS
+) -> list[tuple[Move, Reassignment]]:
+    """Return the moves that give each partition of a stream the given number of replicas. New replicas go to
+    the least loaded brokers. The least needed ones are removed, but neither the leader nor the last complete
+    replica. `own` is as in `next_moves`.
+
+    Raises MetadataError: NOT_FOUND; INVALID_ARGUMENT if there are too few brokers, or too few replicas for a
+        commit; FAILED_PRECONDITION if the change would not last or not end.
+    """
+    stream = state.stream(name)
+    if factor < 1:
+        raise invalid(f"a partition needs at least one replica, not {factor}")
+    _check_commits(stream, factor, f"stream {name!r}")
+    _check_internal(state, stream, factor, own)
+    layout = Layout(state.streams.values(), state.brokers.values())
+    found = []
+    for partition in stream.partitions:
+        where = stream.stream_id, partition.id
+        replicas = layout.resized(where, factor, _dispensable(state, partition))
+        if len(replicas) < factor:
+            raise invalid(
+                f"partition {partition.id} of stream {name!r} cannot have {factor} replicas: "
+                f"{len(replicas)} {'brokers take' if len(replicas) > 1 else 'broker takes'} one now; "
+                f"{_more_brokers(state)}"
+            )
+        _check_can_end(state, stream, partition, replicas)
+        found.append(_begun(stream, partition, replicas))
+    return [each for each in found if each[0].replicas != each[0].before]
+
+
+def abandoned(
+    state: ClusterState, broker: str, partitions: Iterable[tuple[Stream, Partition]]
+) -> tuple[Reassignment, ...]:
+    """Return the reassignments that give each partition without a running replica an empty one, in place of
+    that of a broker."""
+    layout = Layout(state.streams.values(), state.brokers.values())
+    return tuple(
+        Reassignment(
+            stream.stream_id, each.id, each.epoch, layout.replace((stream.stream_id, each.id), broker)
+        )
+        for stream, each in partitions
+        if not any(map(state.registry.alive, each.replicas))
+    )
+
+
+def check_not_balancing(state: ClusterState) -> None:
+    """Raise FAILED_PRECONDITION while the controller places replicas and leaders itself."""
+    if state.balancing:
+        raise _failed(
+            "partitions are being spread evenly, which would undo this; wait with `liftbridge cluster status "
+            "--wait`, or run `liftbridge cluster rebalance --end`"
+        )
+
+
+def is_anything_wanted(state: ClusterState, own: Mapping[str, int]) -> bool:
+    """Whether `next_moves` may return an operation. This check is much cheaper. `own` is as there."""
+    places = sum(broker.serves for broker in state.brokers.values())
+    return (
+        state.balancing
+        or any(broker.removing for broker in state.brokers.values())
+        or any(
+            len(partition.target) < min(factor, places)
+            for name, factor in own.items()
+            if name in state.streams
+            for partition in state.streams[name].partitions
+        )
+    )
+
+
+def next_moves(
+    streams: Sequence[Stream], brokers: Sequence[Broker], *, balancing: bool, own: Mapping[str, int]
+) -> Operation | None:
+    """Return the next operation, or None if there is none, or none before current moves have ended.
+
+    First, brokers that are being removed and have no replicas are unregistered, one after the other. Then the
+    internal streams get missing replicas, and replicas leave the other brokers that are being removed.
+    Finally, if an operator wants it, replicas are spread evenly.
+
+    Arguments: all streams; all registered brokers; whether to spread replicas; and the wanted number of
+        replicas of each internal stream, by name.
+    """
+    going = [broker for broker in brokers if broker.removing and broker.state is not BrokerState.REMOVED]
+    partitions = {
+        (stream.stream_id, partition.id): partition for stream in streams for partition in stream.partitions
+    }
+    held = {broker for partition in partitions.values() for broker in partition.replicas}
+    for broker in going:
+        if broker.id not in held:
+            return UnregisterBroker(broker.id, broker.epoch)
+    layout = Layout(streams, brokers)
+    followed = _followed(layout, [each for each in streams if each.name in own], going, own)
+    changes = _affordable(partitions, chain(followed, layout.steps() if balancing else layout.evacuation()))
+    if changes:
+        return ReassignPartitions(changes)
+    moving = any(partition.moving for partition in partitions.values())
+    return Balance(end=True) if balancing and not going and not moving else None
+
+
+def _followed(
+    layout: Layout, streams: Iterable[Stream], going: Iterable[Broker], own: Mapping[str, int]
+) -> Iterator[Step]:
+    """Give the internal streams as many replicas as are wanted and possible."""
+    leaving = {broker.id for broker in going}
+    for stream in streams:
+        for partition in stream.partitions:
+            target = partition.target
+            staying = [broker for broker in target if broker not in leaving]
+            places = len({*layout.open, *staying})
+            count = max(len(staying), min(own[stream.name], places))
+            due = not partition.moving or len(staying) < len(target)
+            if count != len(target) and due and partition.leader:
+                where = stream.stream_id, partition.id
+                yield {where: layout.resized(where, count, [each for each in target if each in leaving])}
+
+
+def _affordable(
+    partitions: Mapping[PartitionKey, Partition], steps: Iterable[Step]
+) -> tuple[Reassignment, ...]:
+    """Return the first steps, as long as no broker gets too many replicas at a time. Later steps depend on
+    earlier ones, so the first step that exceeds the limit ends the list."""
+    # A move without a leader copies nothing, and must not hold up the others.
+    coming = Counter(broker for each in partitions.values() if each.leader for broker in each.adding)
+    wanted: dict[PartitionKey, tuple[str, ...]] = {}
+    for step in steps:
+        gets = Counter(
+            broker
+            for where, replicas in step.items()
+            for broker in {*replicas}.difference(partitions[where].replicas, wanted.get(where, ()))
+        )
+        if any(coming[broker] + count > MOVES_PER_BROKER for broker, count in gets.items()):
+            break
+        coming += gets
+        wanted.update(step)
+        if len(wanted) >= ORDERS_AT_ONCE:
+            break
+    return tuple(
+        Reassignment(*where, partitions[where].epoch, replicas)
+        for where, replicas in wanted.items()
+        if replicas != partitions[where].target
+    )
+
+
+def _check(state: ClusterState, stream: Stream, partition: Partition, replicas: Sequence[str]) -> None:
+    """Check the replicas that an operator wants for a partition. Raises MetadataError."""
+    what = f"partition {partition.id} of stream {stream.name!r}"
+    if not replicas:
+        raise invalid(f"{what} needs at least one replica")
+    if len(set(replicas)) != len(replicas):
+        raise invalid(f"{what} can have one replica on each broker only, not {', '.join(replicas)}")
+    _check_commits(stream, len(replicas), what)
+    for broker in replicas:
+        if broker not in partition.target and not (record := state.registry.record(broker)).serves:
+            raise _failed(f"broker {broker!r} gets no replica of {what}: {_unavailable(record)}")
+
+
+def _unavailable(broker: Broker) -> str:
+    """Return why a broker takes no replicas, and the remedy."""
+    if broker.state is BrokerState.REMOVED:
+        return f"{broker.id} was removed"
+    if broker.removing:
+        return f"{broker.id} is being removed, which `liftbridge cluster remove {broker.id} --end` cancels"
+    if broker.drained:
+        return f"{broker.id} is drained, which `liftbridge cluster drain {broker.id} --end` ends"
+    return f"{broker.id} is down, so start it"
+
+
+def _more_brokers(state: ClusterState) -> str:
+    """Return how more brokers can take replicas."""
+    members = (each for each in state.brokers.values() if each.state is not BrokerState.REMOVED)
+    return "; ".join([*(_unavailable(each) for each in members if not each.serves), "add a server"])
+
+
+def _check_internal(state: ClusterState, stream: Stream, replicas: int, own: Mapping[str, int]) -> None:
+    """Refuse fewer replicas for an internal stream than the controller would give it again."""
+    staying = sum(
+        each.state is not BrokerState.REMOVED and not each.removing for each in state.brokers.values()
+    )
+    least = min(own.get(stream.name, 0), staying)
+    if replicas < least:
+        setting = ", and cursors.stream.replication.factor sets the number" * (stream.name == CURSORS_STREAM)
+        raise _failed(
+            f"the servers keep {least} replicas of the internal stream {stream.name!r}, and would add them "
+            f"again; it shrinks by itself when a server is removed{setting}"
+        )
+
+
+def _check_can_end(
+    state: ClusterState, stream: Stream, partition: Partition, replicas: Sequence[str]
+) -> None:
+    """Refuse to give up a running replica if too few of the remaining ones run to commit messages."""
+    down = [each for each in replicas if state.registry.known_dead(each)]
+    gives_up = any(state.registry.alive(each) for each in partition.target if each not in replicas)
+    if (
+        partition.leader
+        and gives_up
+        and len(replicas) - len(down) < min(len(replicas), stream.guarantees.min_isr)
+    ):
+        raise _failed(
+            f"partition {partition.id} of stream {stream.name!r} would have too few running replicas, "
+            f"because {down[0]} is down; start it, or run `liftbridge cluster remove {down[0]}`"
+        )
+
+
+def _failed(text: str) -> MetadataError:
+    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+
+
+def _check_commits(stream: Stream, replicas: int, what: str) -> None:
+    """Check that there are as many replicas as somebody has required to be in sync. Raises MetadataError.
+
+    The default of the servers is no such requirement: a partition with fewer replicas needs all of them.
+    """
+    required = stream.settings.min_isr or 1
+    if replicas < required:
+        raise invalid(
+            f"{replicas} replicas are too few for {what}: its minIsr requires {required} in-sync ones; lower "
+            f"minIsr first with `liftbridge stream edit {stream.name} --min-isr {replicas}`"
+        )
+
+
+def _begun(stream: Stream, partition: Partition, replicas: tuple[str, ...]) -> tuple[Move, Reassignment]:
+    return (
+        Move(stream.name, partition.id, replicas, partition.target),
+        Reassignment(stream.stream_id, partition.id, partition.epoch, replicas),
+    )
+
+
+def _dispensable(state: ClusterState, partition: Partition) -> list[str]:
+    """Return the brokers that can lose their replica, the least needed first."""
+    target, registry = partition.target, state.registry
+    complete = [each for each in (*partition.isr, *partition.elr) if each in target]
+    kept = partition.leader if partition.leader in target else next(iter(complete), "")
+
+    def needed(broker: str) -> tuple[bool, bool, bool, int]:
+        return (
+            registry.alive(broker),
+            not registry.marked(broker),
+            broker in complete,
+            -state.load(broker).partitions,
+        )
+
+    return sorted((each for each in target if each != kept), key=lambda each: (*needed(each), each))

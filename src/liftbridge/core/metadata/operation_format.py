@@ -1,0 +1,48 @@
+"""The stored form of all operations: kind, layout version and body. Decodes messages between servers, too."""
+
+from __future__ import annotations
+
+import uuid
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from liftbridge.proto import internal_pb2
+
+M = TypeVar("M", bound=Message)
+
+LAYOUT_VERSION = 1
+
+
+class OperationError(ValueError):
+    """Bytes that are not an operation, or one that this version does not know."""
+
+
+def envelope(kind: internal_pb2.OperationKind, body: Message) -> bytes:
+    """Encode the operation of a kind."""
+    return internal_pb2.Operation(
+        version=LAYOUT_VERSION, kind=kind, body=body.SerializeToString(deterministic=True)
+    ).SerializeToString(deterministic=True)
+
+
+def decode_stream_id(data: bytes) -> uuid.UUID:
+    """Decode the UUID of a stream from 16 bytes. Raises OperationError for any other length."""
+    return decode_uuid(data, "stream id")
+
+
+def decode_uuid(data: bytes, what: str) -> uuid.UUID:
+    """Decode a UUID from 16 bytes. Raises OperationError, which names `what`, for any other length."""
+    if len(data) != 16:
+        raise OperationError(f"{what} has {len(data)} bytes, not 16")
+    return uuid.UUID(bytes=data)
+
+
+def decode_message(kind: type[M], data: bytes, what: str) -> M:
+    """Decode a protobuf message that another server has sent or stored. Raises OperationError, which names
+    `what`."""
+    message = kind()
+    try:
+        message.ParseFromString(data)
+    except DecodeError as error:
+        raise OperationError(f"not {what}: {error}") from error
+    return message

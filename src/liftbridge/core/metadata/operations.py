@@ -1,0 +1,485 @@
+"""The operations that change the metadata, and their stored form.
+
+An operation contains everything that applying it needs, such as the leader, a UUID and the time. So applying
+it is a pure function of state, index and operation. It has the same result on every broker and at every
+replay.
+
+The stored form never changes, because a journal outlives the version that wrote it. It has a kind, a layout
+version and a body. An unknown kind or version is an error that names it. It is never skipped, because a
+broker that skips an operation would differ from all others from then on.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from google.protobuf.message import DecodeError
+
+from liftbridge.core.metadata import (
+    broker_operations,
+    mirror_operations,
+    replica_operations,
+    stream_operations,
+)
+from liftbridge.core.metadata.broker_operations import BrokerOperation
+from liftbridge.core.metadata.mirror_operations import MirrorOperation
+from liftbridge.core.metadata.model import (
+    NO_MORE,
+    Guarantees,
+    Mirror,
+    StreamSettings,
+    decode_guarantees,
+    decode_mirror,
+    decode_settings,
+    encode_guarantees,
+    encode_mirror,
+    encode_settings,
+)
+from liftbridge.core.metadata.operation_format import (
+    LAYOUT_VERSION,
+    OperationError,
+    decode_message,
+    decode_stream_id,
+    envelope,
+)
+from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.replica_operations import Balance, ReplicaOperation
+from liftbridge.core.metadata.stream_operations import StreamOperation
+from liftbridge.proto import internal_pb2
+
+__all__ = [
+    "AddPartitions",
+    "ChangeGroupCoordinator",
+    "ClusterOperation",
+    "CreateStream",
+    "DeleteStream",
+    "FinishUpgrade",
+    "GroupOperation",
+    "JoinGroup",
+    "LeaveGroup",
+    "Operation",
+    "OperationError",
+    "PartitionOperation",
+    "PauseStream",
+    "ResumeStream",
+    "SetStreamReadonly",
+    "decode",
+    "decode_stream_id",
+]
+
+
+@dataclass(frozen=True, slots=True)
+class CreateStream:
+    """Create a stream. ALREADY_EXISTS if the name is taken.
+
+    The index of the operation becomes the leader epoch and the partition epoch of every partition. The ISR
+    has all replicas except those that are known to be fenced. Both follow from the operation, so it does not
+    contain them.
+
+    Attributes: as in `model.Stream`; `partitions` has the placement of each partition, by id.
+    """
+
+    name: str
+    subject: str
+    group: str
+    stream_id: uuid.UUID
+    creation_ns: int
+    settings: StreamSettings
+    partitions: tuple[Placement, ...]
+    guarantees: Guarantees = NO_MORE
+    more_subjects: tuple[str, ...] = ()
+    mirror: Mirror | None = None
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.CreateStream(
+            name=self.name,
+            subject=self.subject,
+            more_subjects=self.more_subjects,
+            group=self.group,
+            stream_id=self.stream_id.bytes,
+            creation_ns=self.creation_ns,
+            settings=encode_settings(self.settings),
+            partitions=_encode_placements(self.partitions),
+            guarantees=encode_guarantees(self.guarantees),
+            mirror=encode_mirror(self.mirror),
+        )
+        return envelope(internal_pb2.CREATE_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class AddPartitions:
+    """Add partitions to a stream. NOT_FOUND as in `DeleteStream`, FAILED_PRECONDITION if its number of
+    partitions has changed since this was proposed.
+
+    Attributes:
+        name, stream_id: as in `DeleteStream`.
+        first: id of the first new partition.
+        partitions: the placement of each, as in `CreateStream`.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    first: int
+    partitions: tuple[Placement, ...]
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.AddPartitions(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            first=self.first,
+            partitions=_encode_placements(self.partitions),
+        )
+        return envelope(internal_pb2.ADD_PARTITIONS, body)
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteStream:
+    """Delete a stream. NOT_FOUND if there is no stream with this name and UUID.
+
+    Attributes:
+        name: its name.
+        stream_id: its UUID, so that a late request does not delete a recreated stream of the same name.
+        request: 64 random bits. After a retry, they tell the caller's own deletion from another one.
+        noted: whether to keep the index of the deletion with the name. It tells positions in the deleted
+            stream from positions in a later one.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    request: int = 0
+    noted: bool = False
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.DeleteStream(
+            name=self.name, stream_id=self.stream_id.bytes, request=self.request, noted=self.noted
+        )
+        return envelope(internal_pb2.DELETE_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class PauseStream:
+    """Release the resources of partitions until they are resumed. NOT_FOUND as in `DeleteStream`, or for a
+    partition.
+
+    Attributes:
+        name, stream_id: as in `DeleteStream`.
+        partitions: their ids; empty for all.
+        resume_all: whether a publish to one paused partition resumes them all.
+        time_ns: time of the request, ns since the epoch.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    partitions: tuple[int, ...]
+    resume_all: bool
+    time_ns: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.PauseStream(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partitions=self.partitions,
+            resume_all=self.resume_all,
+            time_ns=self.time_ns,
+        )
+        return envelope(internal_pb2.PAUSE_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeStream:
+    """Resume paused partitions. Attributes and errors are those of `PauseStream`."""
+
+    name: str
+    stream_id: uuid.UUID
+    partitions: tuple[int, ...]
+    time_ns: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.ResumeStream(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partitions=self.partitions,
+            time_ns=self.time_ns,
+        )
+        return envelope(internal_pb2.RESUME_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class SetStreamReadonly:
+    """Refuse new messages, or accept them again. Attributes and errors are those of `PauseStream`."""
+
+    name: str
+    stream_id: uuid.UUID
+    partitions: tuple[int, ...]
+    readonly: bool
+    time_ns: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.SetStreamReadonly(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partitions=self.partitions,
+            readonly=self.readonly,
+            time_ns=self.time_ns,
+        )
+        return envelope(internal_pb2.SET_STREAM_READONLY, body)
+
+
+@dataclass(frozen=True, slots=True)
+class JoinGroup:
+    """A consumer joins a group. The first member creates the group.
+
+    FAILED_PRECONDITION if it is already a member or a stream does not exist, RESOURCE_EXHAUSTED at a limit.
+
+    Attributes:
+        group_id, consumer_id: the group and the consumer.
+        streams: names of the streams that it wants to consume, in ascending order, each once.
+        coordinator: id of the broker that coordinates the group, if this operation creates the group.
+        instance: tells one run of a consumer from the next. Empty if the client has sent none.
+        replaced: index of the operation by which the member joined that loses its place to this one, or 0.
+    """
+
+    group_id: str
+    consumer_id: str
+    streams: tuple[str, ...]
+    coordinator: str
+    instance: str = ""
+    replaced: int = 0
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.JoinGroup(
+            group_id=self.group_id,
+            consumer_id=self.consumer_id,
+            streams=self.streams,
+            coordinator=self.coordinator,
+            instance=self.instance,
+            replaced=self.replaced,
+        )
+        return envelope(internal_pb2.JOIN_GROUP, body)
+
+
+@dataclass(frozen=True, slots=True)
+class LeaveGroup:
+    """A consumer leaves its group. NOT_FOUND if there is no such group, FAILED_PRECONDITION if it is not a
+    member.
+
+    Attributes:
+        group_id, consumer_id: the group and the consumer.
+        joined: index of the operation by which it joined, so that a late removal does not end a later
+            membership under the same id.
+        expired: whether it was removed because it sent no requests for too long.
+    """
+
+    group_id: str
+    consumer_id: str
+    joined: int
+    expired: bool = False
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.LeaveGroup(
+            group_id=self.group_id, consumer_id=self.consumer_id, joined=self.joined, expired=self.expired
+        )
+        return envelope(internal_pb2.LEAVE_GROUP, body)
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeGroupCoordinator:
+    """Change the coordinator of a group. NOT_FOUND if there is no such group, FAILED_PRECONDITION if it has
+    changed since this was proposed.
+
+    Attributes:
+        group_id: the group.
+        coordinator: id of the new broker.
+        epoch: the group epoch on which the proposal is based.
+    """
+
+    group_id: str
+    coordinator: str
+    epoch: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        body = internal_pb2.ChangeGroupCoordinator(
+            group_id=self.group_id, coordinator=self.coordinator, epoch=self.epoch
+        )
+        return envelope(internal_pb2.CHANGE_GROUP_COORDINATOR, body)
+
+
+@dataclass(frozen=True, slots=True)
+class FinishUpgrade:
+    """Put a feature level into effect. FAILED_PRECONDITION if a registered broker does not support it."""
+
+    level: int
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        return envelope(internal_pb2.FINISH_UPGRADE, internal_pb2.FinishUpgrade(level=self.level))
+
+
+GroupOperation: TypeAlias = JoinGroup | LeaveGroup | ChangeGroupCoordinator
+PartitionOperation: TypeAlias = PauseStream | ResumeStream | SetStreamReadonly
+ClusterOperation: TypeAlias = ReplicaOperation | BrokerOperation
+Operation: TypeAlias = (
+    CreateStream
+    | AddPartitions
+    | DeleteStream
+    | StreamOperation
+    | MirrorOperation
+    | PartitionOperation
+    | GroupOperation
+    | ClusterOperation
+    | Balance
+    | FinishUpgrade
+)
+
+
+def decode(data: bytes) -> Operation:
+    """Decode an operation from `encode`.
+
+    Raises OperationError if `data` is damaged or comes from a newer version.
+    """
+    envelope = decode_message(internal_pb2.Operation, data, "an operation")
+    decoder = _DECODERS.get(envelope.kind)
+    if decoder is None:
+        raise OperationError(
+            f"operation of kind {envelope.kind} is not known to this version of liftbridge; "
+            "start the version that wrote it, or a newer one"
+        )
+    if envelope.version != LAYOUT_VERSION:
+        raise OperationError(
+            f"operation {internal_pb2.OperationKind.Name(envelope.kind)} has layout version "
+            f"{envelope.version}, this version of liftbridge knows {LAYOUT_VERSION}; "
+            "start the version that wrote it, or a newer one"
+        )
+    try:
+        return decoder(envelope.body)
+    except DecodeError as error:
+        raise OperationError(
+            f"body of operation {internal_pb2.OperationKind.Name(envelope.kind)} is damaged: {error}"
+        ) from error
+
+
+def _decode_create_stream(body: bytes) -> CreateStream:
+    message = internal_pb2.CreateStream.FromString(body)
+    return CreateStream(
+        name=message.name,
+        subject=message.subject,
+        more_subjects=tuple(message.more_subjects),
+        group=message.group,
+        stream_id=decode_stream_id(message.stream_id),
+        creation_ns=message.creation_ns,
+        settings=decode_settings(message.settings),
+        partitions=_decode_placements(message.partitions),
+        guarantees=decode_guarantees(message.guarantees),
+        mirror=decode_mirror(message.mirror),
+    )
+
+
+def _encode_placements(placements: Iterable[Placement]) -> list[internal_pb2.Placement]:
+    return [internal_pb2.Placement(replicas=each.replicas, leader=each.leader) for each in placements]
+
+
+def _decode_placements(placements: Iterable[internal_pb2.Placement]) -> tuple[Placement, ...]:
+    return tuple(Placement(replicas=tuple(each.replicas), leader=each.leader) for each in placements)
+
+
+def _decode_add_partitions(body: bytes) -> AddPartitions:
+    message = internal_pb2.AddPartitions.FromString(body)
+    return AddPartitions(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        first=message.first,
+        partitions=_decode_placements(message.partitions),
+    )
+
+
+def _decode_delete_stream(body: bytes) -> DeleteStream:
+    message = internal_pb2.DeleteStream.FromString(body)
+    return DeleteStream(message.name, decode_stream_id(message.stream_id), message.request, message.noted)
+
+
+def _decode_pause_stream(body: bytes) -> PauseStream:
+    message = internal_pb2.PauseStream.FromString(body)
+    return PauseStream(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partitions=tuple(message.partitions),
+        resume_all=message.resume_all,
+        time_ns=message.time_ns,
+    )
+
+
+def _decode_resume_stream(body: bytes) -> ResumeStream:
+    message = internal_pb2.ResumeStream.FromString(body)
+    return ResumeStream(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partitions=tuple(message.partitions),
+        time_ns=message.time_ns,
+    )
+
+
+def _decode_set_stream_readonly(body: bytes) -> SetStreamReadonly:
+    message = internal_pb2.SetStreamReadonly.FromString(body)
+    return SetStreamReadonly(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partitions=tuple(message.partitions),
+        readonly=message.readonly,
+        time_ns=message.time_ns,
+    )
+
+
+def _decode_join_group(body: bytes) -> JoinGroup:
+    message = internal_pb2.JoinGroup.FromString(body)
+    return JoinGroup(
+        message.group_id,
+        message.consumer_id,
+        tuple(message.streams),
+        message.coordinator,
+        message.instance,
+        message.replaced,
+    )
+
+
+def _decode_leave_group(body: bytes) -> LeaveGroup:
+    message = internal_pb2.LeaveGroup.FromString(body)
+    return LeaveGroup(message.group_id, message.consumer_id, message.joined, message.expired)
+
+
+def _decode_change_group_coordinator(body: bytes) -> ChangeGroupCoordinator:
+    message = internal_pb2.ChangeGroupCoordinator.FromString(body)
+    return ChangeGroupCoordinator(message.group_id, message.coordinator, message.epoch)
+
+
+def _decode_finish_upgrade(body: bytes) -> FinishUpgrade:
+    return FinishUpgrade(internal_pb2.FinishUpgrade.FromString(body).level)
+
+
+_DECODERS: dict[int, Callable[[bytes], Operation]] = {
+    internal_pb2.CREATE_STREAM: _decode_create_stream,
+    internal_pb2.ADD_PARTITIONS: _decode_add_partitions,
+    internal_pb2.DELETE_STREAM: _decode_delete_stream,
+    internal_pb2.PAUSE_STREAM: _decode_pause_stream,
+    internal_pb2.RESUME_STREAM: _decode_resume_stream,
+    internal_pb2.SET_STREAM_READONLY: _decode_set_stream_readonly,
+    internal_pb2.JOIN_GROUP: _decode_join_group,
+    internal_pb2.LEAVE_GROUP: _decode_leave_group,
+    internal_pb2.CHANGE_GROUP_COORDINATOR: _decode_change_group_coordinator,
+    internal_pb2.FINISH_UPGRADE: _decode_finish_upgrade,
+    **stream_operations.DECODERS,
+    **mirror_operations.DECODERS,
+    **replica_operations.DECODERS,
+    **broker_operations.DECODERS,
+}

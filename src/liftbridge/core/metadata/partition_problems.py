@@ -1,0 +1,59 @@
+"""Finds the partitions with problems, and those that are being moved, for operators.
+
+Paused partitions count like others if they are replicated (`replicates_paused` in `features.py`). Otherwise
+they count only if nobody could lead them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+
+from liftbridge.core.metadata.model import Partition, Stream
+
+
+class PartitionProblem(IntEnum):
+    """The problems of a partition that follow from the metadata, the worst first."""
+
+    OFFLINE = 0  # it has no leader
+    UNDER_MIN_ISR = 1  # too few replicas are in sync to commit messages
+    UNDER_REPLICATED = 2  # a replica is not in sync
+    MOVING = 3  # a reassignment adds or removes replicas
+
+
+def problems_of(
+    stream: Stream, partition: Partition, *, replicates_paused: bool = True
+) -> frozenset[PartitionProblem]:
+    """Return all problems of a partition. An offline partition has no other one except a reassignment.
+
+    `replicates_paused`: whether paused partitions are replicated (`features.py`).
+    """
+    found = set()
+    if partition.moving:
+        found.add(PartitionProblem.MOVING)
+    if not partition.leader:
+        found.add(PartitionProblem.OFFLINE)
+    elif replicates_paused or not partition.paused:
+        if len(partition.isr) < partition.required_isr(stream.guarantees):
+            found.add(PartitionProblem.UNDER_MIN_ISR)
+        staying = set(partition.replicas).difference(partition.adding, partition.removing)
+        if not staying <= set(partition.isr):
+            found.add(PartitionProblem.UNDER_REPLICATED)
+    return frozenset(found)
+
+
+def with_problems(
+    streams: Iterable[Stream], *, replicates_paused: bool = True
+) -> Iterator[tuple[frozenset[PartitionProblem], Stream, Partition]]:
+    for stream in streams:
+        for partition in stream.partitions:
+            found = problems_of(stream, partition, replicates_paused=replicates_paused)
+            if found:
+                yield found, stream, partition
+
+
+def count_problems(streams: Iterable[Stream], *, replicates_paused: bool = True) -> Counter[PartitionProblem]:
+    """Return the number of partitions with each problem."""
+    every = with_problems(streams, replicates_paused=replicates_paused)
+    return Counter(problem for found, _, _ in every for problem in found)

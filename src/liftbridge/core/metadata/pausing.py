@@ -1,0 +1,100 @@
+"""The effect of pausing, resuming and readonly on a stream: from one immutable value to the next.
+
+Each of these operations names partitions, or none for all, and contains the time. A partition that already
+has the wanted state keeps its times, because they are those of changes, not of requests.
+
+Invariants:
+- The first time of a change stays, and the latest one moves. Both survive snapshots, and a pause keeps those
+  of readonly.
+- `resume_all` has the value of the last pause, and is false after any resume.
+- A partition whose replicas are being moved continues to run. A pause takes effect afterwards.
+- If a broker of a replica has restarted during the pause, a resume removes the leader. The controller then
+  compares the logs before one of them leads (`comparison.py`).
+- The replicas of a paused partition stay in sync like others (`PAUSED_REPLICATION_LEVEL` in `features.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from liftbridge.core.metadata.elections import running
+from liftbridge.core.metadata.model import Partition, Stream
+from liftbridge.core.metadata.operations import PauseStream, ResumeStream, SetStreamReadonly
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+
+PartitionsOperation = PauseStream | ResumeStream | SetStreamReadonly
+
+
+def chosen_partitions(stream: Stream, wanted: Sequence[int]) -> tuple[int, ...]:
+    """Return the partition ids that a request or operation names, each once, in ascending order; all if it
+    names none.
+
+    Raises MetadataError NOT_FOUND if the stream lacks one of them.
+    """
+    count = len(stream.partitions)
+    if not wanted:
+        return tuple(range(count))
+    for partition_id in wanted:
+        if not 0 <= partition_id < count:
+            raise no_such_partition(stream, partition_id)
+    return tuple(sorted(set(wanted)))
+
+
+def named_partition(stream: Stream, partition_id: int | None) -> Partition:
+    """Return the partition that a request with an offset means. None is for a stream with only one.
+
+    Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND.
+    """
+    if partition_id is None and len(stream.partitions) > 1:
+        raise invalid(
+            f"stream {stream.name!r} has {len(stream.partitions)} partitions, and each has its own offsets; "
+            "name the partition"
+        )
+    (chosen,) = chosen_partitions(stream, [partition_id or 0])
+    return stream.partitions[chosen]
+
+
+def no_such_partition(stream: Stream, partition_id: int) -> MetadataError:
+    """Return the error for a partition that a stream does not have."""
+    return MetadataError(
+        MetadataCode.NOT_FOUND,
+        f"No such partition: {partition_id} of stream {stream.name!r}, which has {len(stream.partitions)}",
+    )
+
+
+def changed(index: int, stream: Stream, operation: PartitionsOperation) -> Stream:
+    """Return the stream after a checked operation. `index` is that of the operation."""
+    partitions = list(stream.partitions)
+    for partition_id in operation.partitions or range(len(partitions)):
+        partition = partitions[partition_id]
+        if isinstance(operation, SetStreamReadonly):
+            partitions[partition_id] = _with_readonly(partition, operation)
+        else:
+            partitions[partition_id] = _with_pause(index, stream, partition, operation)
+    resume_all = stream.resume_all
+    if not isinstance(operation, SetStreamReadonly):
+        resume_all = isinstance(operation, PauseStream) and operation.resume_all
+    return replace(stream, partitions=tuple(partitions), resume_all=resume_all)
+
+
+def _with_readonly(partition: Partition, operation: SetStreamReadonly) -> Partition:
+    if partition.readonly == operation.readonly:
+        return partition
+    times = partition.readonly_times.noted(operation.time_ns)
+    return partition._replace(readonly=operation.readonly, readonly_times=times)
+
+
+def _with_pause(
+    index: int, stream: Stream, partition: Partition, operation: PauseStream | ResumeStream
+) -> Partition:
+    paused = isinstance(operation, PauseStream)
+    if paused == (partition.paused or partition.running_for_move):
+        return partition
+    if partition.paused:
+        partition = running(partition, index, stream.guarantees)
+    return partition._replace(
+        paused=paused and not partition.moving,
+        running_for_move=paused and partition.moving,
+        pause_times=partition.pause_times.noted(operation.time_ns),
+    )

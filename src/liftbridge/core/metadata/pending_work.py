@@ -1,0 +1,92 @@
+"""Finds the partitions that may need an action of the controller.
+
+Checking ten thousand partitions takes milliseconds, during which the event loop does nothing else, and the
+controller checks after every operation. So only streams that have changed since are checked. Pure.
+
+Invariant: after `update`, the result is what a check of all partitions would find, except for the order.
+"""
+
+from __future__ import annotations
+
+import uuid
+from typing import TypeAlias
+
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.state import DELETED_IDS_KEPT, ClusterState
+
+Found: TypeAlias = dict[PartitionKey, tuple[Stream, Partition]]
+
+_NOTHING = -1  # before the index of every operation
+
+
+class PendingWork:
+    """The work for one cluster state. It is empty until the first `update`.
+
+    Attributes:
+        leaderless: the partitions without a leader.
+        unwanted: the partitions whose leader should change: it drains, has a mark, or loses its replica to
+            one that is in sync.
+        displaced: the partitions whose leader is not the preferred one, which is the first replica.
+    """
+
+    def __init__(self, state: ClusterState) -> None:
+        self._state = state
+        self._index = _NOTHING
+        self._giving_up: frozenset[str] = frozenset()
+        self._noted: dict[uuid.UUID, list[PartitionKey]] = {}
+        self.leaderless: Found = {}
+        self.unwanted: Found = {}
+        self.displaced: Found = {}
+
+    def update(self) -> bool:
+        """Examine the changes of the state. Returns whether there were any."""
+        state, since = self._state, self._index
+        if since == state.applied_index:
+            return False
+        giving_up = frozenset(
+            record.id
+            for record in state.brokers.values()
+            if record.state is BrokerState.DRAINING or record.marked
+        )
+        forgotten = state.applied_index - since > DELETED_IDS_KEPT
+        if forgotten or giving_up != self._giving_up:
+            since = _NOTHING
+            for stream_id in [*self._noted]:
+                self._forget(stream_id)
+        self._index, self._giving_up = state.applied_index, giving_up
+        for stream_id in state.changed_since(since):
+            self._forget(stream_id)
+            stream = state.stream_by_id(stream_id)
+            if stream is not None:
+                self._note(stream)
+        return True
+
+    def _forget(self, stream_id: uuid.UUID) -> None:
+        for where in self._noted.pop(stream_id, ()):
+            for found in (self.leaderless, self.unwanted, self.displaced):
+                found.pop(where, None)
+
+    def _note(self, stream: Stream) -> None:
+        noted = []
+        for partition in stream.partitions:
+            kinds = []
+            if not partition.leader:
+                kinds.append(self.leaderless)
+            else:
+                if self._is_unwanted(partition):
+                    kinds.append(self.unwanted)
+                if partition.leader != partition.replicas[0]:
+                    kinds.append(self.displaced)
+            if kinds:
+                where = stream.stream_id, partition.id
+                noted.append(where)
+                for found in kinds:
+                    found[where] = stream, partition
+        if noted:
+            self._noted[stream.stream_id] = noted
+
+    def _is_unwanted(self, partition: Partition) -> bool:
+        return partition.leader in self._giving_up or (
+            partition.leader in partition.removing and set(partition.adding) <= set(partition.isr)
+        )

@@ -1,0 +1,184 @@
+"""Checks whether a broker can be removed for good, and explains what prevents or delays its removal.
+
+Each of its replicas needs a new place. A broker can have only one replica of a partition. So for each
+partition, enough brokers must accept replicas and not have one yet. The internal streams manage with fewer
+replicas, because nobody has requested their number. A new replica copies from the leader, so the partition
+also needs one.
+
+Pure functions of the state.
+
+Invariant: `check_removal` runs when the operation is applied, so all releases in a cluster must decide alike.
+A change of its conditions needs a feature level. `hindrance` only informs, and may know more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from liftbridge.core.metadata.broker_operations import Mark, MarkBroker
+from liftbridge.core.metadata.brokers import Brokers, BrokerState
+from liftbridge.core.metadata.elections import recoverable
+from liftbridge.core.metadata.model import Partition, Stream
+from liftbridge.core.metadata.validation import RESERVED_NAMES
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+
+# From this level on, internal streams may shrink below the minimum ISR. They then need all their replicas.
+SHRINKING_LEVEL = 5
+# The maximum number of streams in a message, and of partitions of each.
+NAMED = 20
+
+_Replica = tuple[Stream, Partition]
+
+
+def check_removal(operation: MarkBroker, streams: Iterable[Stream], brokers: Brokers) -> None:
+    """Raise FAILED_PRECONDITION if partitions need this broker."""
+    if operation.mark is not Mark.REMOVED or operation.end:
+        return
+    broker, streams = operation.broker, list(streams)
+    if lack_of_brokers(broker, streams, brokers) or any(
+        _has_no_candidate(broker, partition, brokers) for _, partition in _held(broker, streams)
+    ):
+        raise refusal(broker, hindrance(broker, streams, brokers))
+
+
+def refusal(broker: str, reason: str) -> MetadataError:
+    return MetadataError(MetadataCode.FAILED_PRECONDITION, f"broker {broker!r} cannot be removed: {reason}")
+
+
+def hindrance(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
+    """Return why the removal of a broker cannot end, whether it is marked or not; "" if it can."""
+    streams = list(streams)
+    reasons = (lack_of_brokers(broker, streams, brokers), _lack_of_leaders(broker, streams, brokers))
+    return ". Also, ".join(filter(None, reasons)) or _lack_of_followers(broker, streams, brokers)
+
+
+def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
+    """Return which streams have more replicas than the other brokers can take, and the remedy; or ""."""
+    members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
+    # A server proposes such a removal only when the level is in effect (`needs_shrinking_level`).
+    upgraded = all(each.feature_level >= SHRINKING_LEVEL for each in members if each.id != broker)
+    crowded: dict[str, tuple[Partition, int]] = {}
+    for stream, partition, possible in _with_places(broker, streams, brokers):
+        least = len(partition.target)
+        if stream.name in RESERVED_NAMES:
+            least = min(least, 1 if upgraded else max(1, stream.guarantees.min_isr))
+        if possible < least:
+            crowded.setdefault(stream.name, (partition, possible))
+    if not crowded:
+        return ""
+    name, (partition, possible) = next(iter(crowded.items()))
+    others = f" (also for {_named(list(crowded)[1:])})" if len(crowded) > 1 else ""
+    remedies = ["start another server"]
+    for each in members:
+        if each.id != broker and not each.removing and not each.serves:
+            ended = f"run `liftbridge cluster drain {each.id} --end`"
+            remedies.append(ended if each.drained else f"start {each.id}")
+    if possible and name in RESERVED_NAMES:
+        remedies.append("upgrade all servers, so that it can have fewer than clustering.min.insync.replicas")
+    elif possible:
+        remedies.append(f"lower the number with `liftbridge cluster replicas {name} {possible}`")
+    return (
+        f"partition {partition.id} of stream {name!r} has {len(partition.target)} replicas, and without it "
+        f"there are too few brokers for them{others}; {', or '.join(remedies)}"
+    )
+
+
+def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: Brokers) -> bool:
+    """Whether only releases from `SHRINKING_LEVEL` on accept the removal of a broker."""
+    streams = list(streams)
+    return not lack_of_brokers(broker, streams, brokers) and any(
+        possible < min(len(partition.target), stream.guarantees.min_isr)
+        for stream, partition, possible in _with_places(broker, streams, brokers)
+    )
+
+
+def _with_places(
+    broker: str, streams: Iterable[Stream], brokers: Brokers
+) -> Iterator[tuple[Stream, Partition, int]]:
+    """Yield the partitions of a broker, each with the number of replicas that it can have without it."""
+    places = {each.id for each in brokers.by_id.values() if each.serves}
+    going = {each.id for each in brokers.by_id.values() if each.removing} | {broker}
+    for stream, partition in _held(broker, streams):
+        yield stream, partition, len(places.union(partition.target) - going)
+
+
+def stranded(broker: str, streams: Iterable[Stream], brokers: Brokers) -> list[_Replica]:
+    """Return the partitions of a broker that can get a leader without it only by losing messages. Those that
+    wait for other brokers alone are not among them."""
+    return [
+        (stream, partition)
+        for stream, partition in _held(broker, streams)
+        if _is_stuck(partition, brokers) and broker in (_awaited(partition, brokers) or (broker,))
+    ]
+
+
+def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: Brokers) -> str:
+    if found := stranded(broker, streams, brokers):
+        awaited = sorted({each for _, partition in found for each in _awaited(partition, brokers)})
+        start = f"start {' or '.join(awaited)}, or " if awaited else ""
+        rest = " (`liftbridge cluster status` lists them)" if len(found) > NAMED else ""
+        return (
+            f"no running server has a complete replica of {_partitions(found)}{rest}; {start}give up the "
+            f"messages that the running servers lack with `liftbridge cluster remove {broker} --accept-loss`"
+        )
+    for stream, partition in _held(broker, streams):
+        what = f"partition {partition.id} of stream {stream.name!r} has no leader to copy from"
+        if _is_stuck(partition, brokers):
+            return f"{what}; {_start_or_remove(_awaited(partition, brokers)[0])} first"
+        if _has_no_candidate(broker, partition, brokers):
+            return f"{what}, and one is being elected; try again"
+    return ""
+
+
+def _lack_of_followers(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
+    for stream, partition in _held(broker, streams):
+        staying = [each for each in partition.target if each != broker]
+        down = [each for each in staying if brokers.known_dead(each) and not brokers.by_id[each].removing]
+        if down and len(partition.target) - len(down) < partition.required_isr(stream.guarantees):
+            return (
+                f"partition {partition.id} of stream {stream.name!r} would have too few in-sync replicas "
+                f"while {down[0]} is down; {_start_or_remove(down[0])}"
+            )
+    return ""
+
+
+def _start_or_remove(broker: str) -> str:
+    return f"start {broker}, or run `liftbridge cluster remove {broker}`"
+
+
+def _held(broker: str, streams: Iterable[Stream]) -> Iterator[_Replica]:
+    return ((stream, each) for stream in streams for each in stream.partitions if broker in each.replicas)
+
+
+def _has_no_candidate(broker: str, partition: Partition, brokers: Brokers) -> bool:
+    """Whether a partition has no leader, and no other running broker is a candidate."""
+    return not partition.leader and not any(
+        brokers.alive(each) for each in (*partition.elr, *partition.last_known) if each != broker
+    )
+
+
+def _is_stuck(partition: Partition, brokers: Brokers) -> bool:
+    """Whether a partition has no leader, and the running brokers will not elect one by themselves."""
+    return not (partition.leader or any(map(brokers.alive, partition.elr)) or recoverable(partition, brokers))
+
+
+def _awaited(partition: Partition, brokers: Brokers) -> Sequence[str]:
+    """Return the brokers that are down and may have all messages of a partition."""
+    return [each for each in partition.elr or partition.last_known if not brokers.alive(each)]
+
+
+def _partitions(found: Iterable[_Replica]) -> str:
+    by_stream: dict[str, list[str]] = {}
+    for stream, partition in found:
+        by_stream.setdefault(stream.name, []).append(str(partition.id))
+    return _named(
+        [
+            f"stream {name!r} (partition{'s' * (len(ids) > 1)} {_named(ids)})"
+            for name, ids in by_stream.items()
+        ]
+    )
+
+
+def _named(names: Sequence[str]) -> str:
+    more = len(names) - NAMED
+    return ", ".join(names[:NAMED]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,224 @@
+"""Operations on the replicas of partitions: the ISR, leaders, and places.
+
+Each change names the partition epoch on which it was decided. If the epoch differs when it is applied, the
+change is refused. The refusal is a value in the outcome and not an error, because one operation changes many
+partitions, and the other changes remain valid. So nothing has to be checked when an operation is proposed.
+The rules are in `core/metadata/replicas.py`.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from typing import TypeAlias
+
+from liftbridge.core.metadata.operation_format import OperationError, decode_stream_id, envelope
+from liftbridge.proto import internal_pb2
+
+
+class Mode(Enum):
+    """The permitted losses of an election."""
+
+    CLEAN = 0  # none: the leader has every committed message
+    UNCLEAN = 1  # committed messages, because the stream allows it
+    FORCED = 2  # committed messages, because an operator wants it
+    RECOVERED = 3  # what the last known replicas have lost; the leader is the most complete of them
+    COMPARED = 4  # none: its log is at least as complete as those of the eligible replicas
+
+
+@dataclass(frozen=True, slots=True)
+class IsrChange:
+    """A change of the ISR that the leader of a partition proposes.
+
+    Attributes:
+        stream_id, partition: the partition.
+        epoch: the partition epoch on which the proposal is based.
+        leader, leader_epoch: the proposing leader and its epoch.
+        isr: the new members with their broker epochs, including the leader.
+        lost: replicas that have lost committed messages, none of them in `isr`.
+    """
+
+    stream_id: uuid.UUID
+    partition: int
+    epoch: int
+    leader: str
+    leader_epoch: int
+    isr: tuple[tuple[str, int], ...]
+    lost: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class AlterIsr:
+    """Change the ISR of partitions."""
+
+    changes: tuple[IsrChange, ...]
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        changes = [
+            internal_pb2.IsrChange(
+                stream_id=change.stream_id.bytes,
+                partition=change.partition,
+                epoch=change.epoch,
+                leader=change.leader,
+                leader_epoch=change.leader_epoch,
+                isr=[
+                    internal_pb2.IsrMember(broker=broker, broker_epoch=epoch) for broker, epoch in change.isr
+                ],
+                lost=change.lost,
+            )
+            for change in self.changes
+        ]
+        return envelope(internal_pb2.ALTER_ISR, internal_pb2.AlterIsr(changes=changes))
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderChange:
+    """A change of a partition's leader that the controller proposes. Attributes are those of `IsrChange`."""
+
+    stream_id: uuid.UUID
+    partition: int
+    epoch: int
+    leader: str
+    mode: Mode = Mode.CLEAN
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeLeaders:
+    """Change the leaders of partitions, after a failure, for a transfer, or back to the preferred leaders."""
+
+    changes: tuple[LeaderChange, ...]
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        changes = [
+            internal_pb2.LeaderChange(
+                stream_id=change.stream_id.bytes,
+                partition=change.partition,
+                epoch=change.epoch,
+                leader=change.leader,
+                mode=change.mode.value,
+            )
+            for change in self.changes
+        ]
+        return envelope(internal_pb2.CHANGE_LEADERS, internal_pb2.ChangeLeaders(changes=changes))
+
+
+@dataclass(frozen=True, slots=True)
+class Reassignment:
+    """The new replicas of a partition. Attributes are those of `IsrChange`.
+
+    `replicas` has all of them, the preferred leader first. New replicas are added at once and start to fetch.
+    Old ones are removed when the new ones are in sync. Naming the old replicas again cancels the
+    reassignment.
+    """
+
+    stream_id: uuid.UUID
+    partition: int
+    epoch: int
+    replicas: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ReassignPartitions:
+    """Begin to move replicas of partitions."""
+
+    changes: tuple[Reassignment, ...]
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        changes = [
+            internal_pb2.Reassignment(
+                stream_id=change.stream_id.bytes,
+                partition=change.partition,
+                epoch=change.epoch,
+                replicas=change.replicas,
+            )
+            for change in self.changes
+        ]
+        return envelope(internal_pb2.REASSIGN_PARTITIONS, internal_pb2.ReassignPartitions(changes=changes))
+
+
+@dataclass(frozen=True, slots=True)
+class Balance:
+    """Start to spread replicas evenly, or `end` it. Repeating it has no effect. The controller proposes the
+    moves (`moves.py`)."""
+
+    end: bool = False
+
+    def encode(self) -> bytes:
+        """Return the encoded operation."""
+        return envelope(internal_pb2.BALANCE, internal_pb2.Balance(end=self.end))
+
+
+PartitionChange: TypeAlias = IsrChange | LeaderChange | Reassignment
+ReplicaOperation: TypeAlias = AlterIsr | ChangeLeaders | ReassignPartitions
+
+
+def _decode_alter_isr(body: bytes) -> AlterIsr:
+    return AlterIsr(
+        tuple(
+            IsrChange(
+                stream_id=decode_stream_id(change.stream_id),
+                partition=change.partition,
+                epoch=change.epoch,
+                leader=change.leader,
+                leader_epoch=change.leader_epoch,
+                isr=tuple((member.broker, member.broker_epoch) for member in change.isr),
+                lost=tuple(change.lost),
+            )
+            for change in internal_pb2.AlterIsr.FromString(body).changes
+        )
+    )
+
+
+def _decode_change_leaders(body: bytes) -> ChangeLeaders:
+    return ChangeLeaders(
+        tuple(
+            LeaderChange(
+                stream_id=decode_stream_id(change.stream_id),
+                partition=change.partition,
+                epoch=change.epoch,
+                leader=change.leader,
+                mode=_mode(change.mode),
+            )
+            for change in internal_pb2.ChangeLeaders.FromString(body).changes
+        )
+    )
+
+
+def _mode(number: int) -> Mode:
+    try:
+        return Mode(number)
+    except ValueError:
+        raise OperationError(
+            f"election of mode {number} is not known to this version of liftbridge"
+        ) from None
+
+
+def _decode_reassign_partitions(body: bytes) -> ReassignPartitions:
+    return ReassignPartitions(
+        tuple(
+            Reassignment(
+                stream_id=decode_stream_id(change.stream_id),
+                partition=change.partition,
+                epoch=change.epoch,
+                replicas=tuple(change.replicas),
+            )
+            for change in internal_pb2.ReassignPartitions.FromString(body).changes
+        )
+    )
+
+
+def _decode_balance(body: bytes) -> Balance:
+    return Balance(internal_pb2.Balance.FromString(body).end)
+
+
+DECODERS: dict[int, Callable[[bytes], ReplicaOperation | Balance]] = {
+    internal_pb2.BALANCE: _decode_balance,
+    internal_pb2.ALTER_ISR: _decode_alter_isr,
+    internal_pb2.CHANGE_LEADERS: _decode_change_leaders,
+    internal_pb2.REASSIGN_PARTITIONS: _decode_reassign_partitions,
+}

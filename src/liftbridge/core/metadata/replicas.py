@@ -1,0 +1,401 @@
+"""The rules by which operations on replicas and brokers change partitions, as functions of the state.
+
+A change of a partition is a compare-and-set. It names the partition epoch on which it was decided and, where
+it matters, the leader, the leader epoch and the broker epochs. If one of them differs, the outcome has a
+`Refusal`, and the other changes of the operation continue. An operation on a broker changes all its
+partitions at once.
+
+Invariants:
+- A change of the leader, the ISR or the replicas sets the partition epoch to the index of its operation.
+- Only active brokers, with their current broker epoch, join the ISR (KIP-903). Only the leader of the current
+  epoch decides this, and it is always in the ISR.
+- A reassignment ends when all added replicas are in sync. A leader that is removed while it is active first
+  hands over its leadership (`controller_decisions.py`), so that publishers notice nothing.
+- A paused partition runs until its reassignment ends.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import Enum
+
+from liftbridge.core.metadata.broker_operations import (
+    AdmitBroker,
+    BrokerOperation,
+    DrainBroker,
+    Ended,
+    FenceBroker,
+    MarkBroker,
+    RegisterBroker,
+    UnfenceBroker,
+    UnregisterBroker,
+    WithdrawReplicas,
+)
+from liftbridge.core.metadata.brokers import Broker, Brokers, BrokerState
+from liftbridge.core.metadata.elections import (
+    Electorate,
+    Loss,
+    elected,
+    led_by,
+    led_uncleanly_by,
+    recoverable,
+    restarted,
+    running,
+    with_isr,
+    without,
+)
+from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.replica_operations import (
+    IsrChange,
+    LeaderChange,
+    Mode,
+    PartitionChange,
+    Reassignment,
+    ReplicaOperation,
+)
+
+_LOSS = {Ended.CLEAN: Loss.NONE, Ended.UNCLEAN: Loss.UNSYNCED, Ended.LOST: Loss.ANYTHING}
+
+
+class Refusal(Enum):
+    """The reason why a change of one partition had no effect."""
+
+    NO_PARTITION = "there is no such partition"
+    PARTITION_EPOCH = "the partition has changed since"
+    LEADER = "another broker leads it"
+    LEADER_EPOCH = "it has a newer leader epoch"
+    NOT_A_REPLICA = "a broker holds no replica of it"
+    BROKER_EPOCH = "a broker has a newer registration, or none"
+    NOT_ALIVE = "a broker is fenced or was removed"
+    LEADER_NOT_IN_SYNC = "the leader must be an in-sync replica"
+    NOT_ELIGIBLE = "the broker may lack committed messages"
+    NOT_ALLOWED = "an unclean election is not allowed, or not needed"
+    INVALID = "replicas must be brokers of the cluster, each once, and one at least"
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The outcome of a change of one partition.
+
+    Attributes:
+        stream_id, partition_id: the partition.
+        partition: its state after the operation; None if it does not exist.
+        refusal: why it did not change; None if it did.
+    """
+
+    stream_id: uuid.UUID
+    partition_id: int
+    partition: Partition | None
+    refusal: Refusal | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Changed:
+    """The outcome of an operation on replicas or on a broker.
+
+    Attributes:
+        results: for a replica operation, one per change, in its order; for a broker operation, the partitions
+            that it has changed.
+        broker: the broker after the operation, if it concerns one.
+    """
+
+    results: tuple[Result, ...]
+    broker: Broker | None = None
+
+
+class Changes:
+    """The partitions that one operation changes, as a layer above the unchanged streams.
+
+    Arguments:
+        index: the index of the operation.
+        streams: all streams by UUID.
+        brokers: the registry, after the operation if that concerns a broker.
+        led: number of partitions that each broker leads.
+        compares: as in `Electorate`.
+    """
+
+    def __init__(
+        self,
+        index: int,
+        streams: Mapping[uuid.UUID, Stream],
+        brokers: Brokers,
+        led: Mapping[str, int],
+        *,
+        compares: bool,
+    ) -> None:
+        self._index = index
+        self._streams = streams
+        self._brokers = brokers
+        self._led = Counter(led)
+        self._compares = compares
+        self._changed: dict[uuid.UUID, dict[int, Partition]] = {}
+
+    def streams(self) -> Iterator[Stream]:
+        for stream_id, partitions in self._changed.items():
+            stream = self._streams[stream_id]
+            yield replace(
+                stream,
+                partitions=tuple(partitions.get(partition.id, partition) for partition in stream.partitions),
+            )
+
+    # -- operations on brokers
+
+    def of_broker(self, operation: BrokerOperation, before: Broker | None, broker: Broker) -> Changed:
+        """Apply an operation on a broker to its partitions. `before` is its record before the operation."""
+        # Marks do not change leaderships here. The controller proposes that, because it knows which brokers
+        # are alive.
+        if isinstance(operation, UnregisterBroker | MarkBroker) or (
+            isinstance(operation, RegisterBroker) and before is not None and before.epoch == broker.epoch
+        ):
+            return Changed((), broker)
+        suggested: dict[PartitionKey, str] = {}
+        lost: frozenset[PartitionKey] = frozenset()
+        if isinstance(operation, FenceBroker | DrainBroker | WithdrawReplicas):
+            suggested = {
+                (stream_id, partition): leader for stream_id, partition, leader in operation.suggested
+            }
+        if isinstance(operation, RegisterBroker):
+            lost = frozenset(operation.lost)
+        elif isinstance(operation, WithdrawReplicas) and operation.lost:
+            lost = frozenset(operation.replicas)
+        results = []
+        for stream, partition in self._touched(operation):
+            where = stream.stream_id, partition.id
+            electorate = self._electorate(suggested.get(where, ""))
+            changed = self._after(operation, stream, partition, electorate, lost=where in lost)
+            if isinstance(operation, AdmitBroker) and self._is_compared_on_resume(changed):
+                changed = changed._replace(compares_on_resume=True)
+            if changed is not partition:
+                self._put(stream, changed)
+                results.append(Result(stream.stream_id, partition.id, changed))
+        return Changed(tuple(results), broker)
+
+    def _is_compared_on_resume(self, partition: Partition) -> bool:
+        """Whether a partition is paused whose logs have to be compared, as a broker has restarted."""
+        return partition.paused and len(partition.replicas) > 1 and not partition.compares_on_resume
+
+    def _touched(self, operation: BrokerOperation) -> Iterator[tuple[Stream, Partition]]:
+        if isinstance(operation, WithdrawReplicas):
+            epochs = dict(zip(operation.replicas, operation.leader_epochs, strict=False))
+            for where in dict.fromkeys(operation.replicas):
+                found = self._find(*where)
+                if found is not None and epochs.get(where, found[1].leader_epoch) == found[1].leader_epoch:
+                    yield found
+            return
+        for stream in self._streams.values():
+            for partition in stream.partitions:
+                if operation.broker in partition.replicas:
+                    yield stream, partition
+
+    def _after(
+        self,
+        operation: BrokerOperation,
+        stream: Stream,
+        partition: Partition,
+        electorate: Electorate,
+        *,
+        lost: bool,
+    ) -> Partition:
+        """Return a partition after an operation on one of its brokers. `lost`: whether that replica may lack
+        messages."""
+        broker, guarantees = operation.broker, stream.guarantees
+        if isinstance(operation, UnfenceBroker | AdmitBroker):
+            if partition.leader:
+                return partition
+            back = elected(partition, self._index, guarantees, electorate)
+            return self._with_completed_move(stream, back) if back.leader else partition
+        if isinstance(operation, DrainBroker):
+            if partition.leader != broker:
+                return partition
+            successor = electorate.best(partition, [each for each in partition.isr if each != broker])
+            record = self._brokers.by_id.get(successor)
+            if record is None or record.state is not BrokerState.ACTIVE:
+                return partition
+            return led_by(partition, successor, self._index, guarantees)
+        loss = Loss.ANYTHING if lost else Loss.NONE
+        if isinstance(operation, RegisterBroker) and not lost:
+            loss = _LOSS[operation.ended]
+            if guarantees.synced and loss is Loss.UNSYNCED:
+                loss = Loss.NONE
+            if loss is Loss.NONE:
+                anew = restarted(partition, broker, self._index, guarantees, electorate)
+                return anew if anew is partition else self._with_completed_move(stream, anew)
+        left = without(partition, broker, self._index, guarantees, electorate, loss=loss)
+        return left if left is partition else self._with_completed_move(stream, left)
+
+    # -- operations on replicas
+
+    def of_replicas(self, operation: ReplicaOperation) -> Changed:
+        """Apply a change, or return the reason why not."""
+        return Changed(tuple(self._result(change) for change in operation.changes))
+
+    def _result(self, change: PartitionChange) -> Result:
+        found = self._find(change.stream_id, change.partition)
+        if found is None:
+            return Result(change.stream_id, change.partition, None, Refusal.NO_PARTITION)
+        stream, partition = found
+        refusal = self._refusal(change, stream, partition)
+        if refusal is not None:
+            return Result(change.stream_id, change.partition, partition, refusal)
+        if isinstance(change, IsrChange):
+            members = {broker for broker, _ in change.isr}
+            changed = with_isr(partition, members, stream.guarantees)._replace(epoch=self._index)
+            changed = changed._replace(elr=tuple(each for each in changed.elr if each not in change.lost))
+        elif isinstance(change, LeaderChange):
+            changed = self._with_leader(change, stream, partition)
+        else:
+            changed = self._moving(change, partition)
+        changed = self._with_completed_move(stream, changed)
+        if changed.paused and changed.moving:
+            changed = running(changed, self._index, stream.guarantees)._replace(running_for_move=True)
+        self._put(stream, changed)
+        return Result(change.stream_id, change.partition, changed)
+
+    def _refusal(self, change: PartitionChange, stream: Stream, partition: Partition) -> Refusal | None:
+        if isinstance(change, IsrChange):
+            # The more specific reasons first, so that a deposed leader learns that it was deposed.
+            if change.leader_epoch != partition.leader_epoch:
+                return Refusal.LEADER_EPOCH
+            if change.leader != partition.leader:
+                return Refusal.LEADER
+        if change.epoch != partition.epoch:
+            return Refusal.PARTITION_EPOCH
+        if isinstance(change, IsrChange):
+            return self._isr_refusal(change, partition)
+        if isinstance(change, LeaderChange):
+            return self._leader_refusal(change, stream, partition)
+        known = all(
+            broker in self._brokers.by_id and self._brokers.by_id[broker].state is not BrokerState.REMOVED
+            for broker in change.replicas
+        )
+        if not change.replicas or not known or len(set(change.replicas)) != len(change.replicas):
+            return Refusal.INVALID
+        return None
+
+    def _isr_refusal(self, change: IsrChange, partition: Partition) -> Refusal | None:
+        for broker, broker_epoch in change.isr:
+            record = self._brokers.by_id.get(broker)
+            if broker not in partition.replicas:
+                return Refusal.NOT_A_REPLICA
+            if record is None or record.epoch != broker_epoch:
+                return Refusal.BROKER_EPOCH
+            if not record.alive:
+                return Refusal.NOT_ALIVE
+        if partition.leader not in (broker for broker, _ in change.isr):
+            return Refusal.LEADER_NOT_IN_SYNC
+        return None
+
+    def _leader_refusal(self, change: LeaderChange, stream: Stream, partition: Partition) -> Refusal | None:
+        if change.leader not in partition.replicas:
+            return Refusal.NOT_A_REPLICA
+        if not self._brokers.alive(change.leader):
+            return Refusal.NOT_ALIVE
+        if change.leader in partition.isr:
+            return None
+        in_sync = any(self._brokers.alive(broker) for broker in partition.isr)
+        if not in_sync and (
+            change.leader in partition.elr or (change.mode is Mode.COMPARED and partition.elr)
+        ):
+            return None
+        if change.mode in (Mode.CLEAN, Mode.COMPARED):
+            return Refusal.NOT_ELIGIBLE
+        if in_sync or any(self._brokers.alive(broker) for broker in partition.elr):
+            return Refusal.NOT_ALLOWED
+        if change.mode is Mode.RECOVERED:
+            known = change.leader in partition.last_known and recoverable(partition, self._brokers)
+            return None if known else Refusal.NOT_ALLOWED
+        if change.mode is Mode.UNCLEAN and not stream.guarantees.unclean_election:
+            return Refusal.NOT_ALLOWED
+        return None
+
+    def _with_leader(self, change: LeaderChange, stream: Stream, partition: Partition) -> Partition:
+        if change.leader in partition.isr:
+            return led_by(partition, change.leader, self._index, stream.guarantees)
+        if change.leader in partition.elr or change.mode is Mode.COMPARED:
+            partition = with_isr(partition, (), stream.guarantees)
+            if change.leader not in partition.elr:
+                partition = partition._replace(elr=(*partition.elr, change.leader))
+            return led_by(partition, change.leader, self._index, stream.guarantees)
+        return led_uncleanly_by(partition, change.leader, self._index)
+
+    def _moving(self, change: Reassignment, partition: Partition) -> Partition:
+        """Begin a reassignment. Replicas that an unfinished one was adding are removed."""
+        removing = tuple(broker for broker in partition.replicas if broker not in change.replicas)
+        old = {broker for broker in partition.replicas if broker not in partition.adding}
+        return partition._replace(
+            replicas=change.replicas + removing,
+            adding=tuple(broker for broker in change.replicas if broker not in old),
+            removing=removing,
+            epoch=self._index,
+        )
+
+    def _with_completed_move(self, stream: Stream, partition: Partition) -> Partition:
+        """Complete the reassignment of a partition if its new replicas are in sync."""
+        if not partition.moving:
+            return partition
+        target = partition.target
+        staying = [broker for broker in partition.isr if broker in target]
+        enough = min(len(target), stream.guarantees.min_isr)
+        if not set(partition.adding) <= set(partition.isr) or len(staying) < enough:
+            return partition
+        leader = partition.leader
+        if leader not in target:
+            if self._brokers.alive(leader):
+                return partition
+            leader = self._electorate("").best(partition, staying)
+        if not leader:
+            return partition
+        completed = with_isr(partition, staying, stream.guarantees)
+        completed = completed._replace(
+            replicas=target,
+            elr=tuple(broker for broker in completed.elr if broker in target),
+            last_known=tuple(broker for broker in completed.last_known if broker in target),
+            adding=(),
+            removing=(),
+            epoch=self._index,
+            paused=partition.paused or partition.running_for_move,
+            running_for_move=False,
+        )
+        if leader == partition.leader:
+            return completed
+        return led_by(completed, leader, self._index, stream.guarantees)
+
+    # -- partitions
+
+    def _electorate(self, wish: str) -> Electorate:
+        return Electorate(self._brokers, self._led, wish, self._compares)
+
+    def _find(self, stream_id: uuid.UUID, partition_id: int) -> tuple[Stream, Partition] | None:
+        stream = self._streams.get(stream_id)
+        if stream is None or not 0 <= partition_id < len(stream.partitions):
+            return None
+        changed = self._changed.get(stream_id, {})
+        return stream, changed.get(partition_id, stream.partitions[partition_id])
+
+    def _put(self, stream: Stream, partition: Partition) -> None:
+        before = self._find(stream.stream_id, partition.id)
+        assert before is not None, partition
+        self._led[before[1].leader] -= 1
+        self._led[partition.leader] += 1
+        self._changed.setdefault(stream.stream_id, {})[partition.id] = partition
+
+
+def preferred_leaders(
+    displaced: Iterable[tuple[Stream, Partition]], brokers: Brokers
+) -> Iterator[LeaderChange]:
+    """Return the changes that make the preferred replicas leaders, where they are in sync and active.
+
+    The caller limits their number and rate.
+
+    Arguments:
+        displaced: partitions that have another leader (`pending_work.py`).
+        brokers: the registry.
+    """
+    return (
+        LeaderChange(stream.stream_id, partition.id, partition.epoch, preferred)
+        for stream, partition in displaced
+        if (preferred := partition.replicas[0]) in partition.isr and brokers.serves(preferred)
+    )

@@ -1,0 +1,638 @@
+"""The state machine of the cluster: the metadata as a function of all operations so far.
+
+It is pure: no clock, no randomness, no files. `apply` is deterministic, so brokers that have applied the same
+operations at the same indices have the same state.
+
+Invariants:
+- `apply` checks an operation against the state, so a check cannot be outdated. A refused operation changes
+  nothing, not even the applied index.
+- Restoring the snapshot of any prefix and applying the rest gives the same snapshot as applying everything.
+- The UUID of a stream is never reused while the cluster remembers it. The latest deleted ones are kept. So a
+  broker that was down during a deletion can tell the directory of a deleted stream, which it may remove, from
+  an unknown one.
+- For each name, the state knows when the last stream with that name was deleted. Whatever was set before,
+  such as a cursor, belongs to another stream. For names without a stream, only the latest deletions are kept.
+- Counts per broker are computed from the streams and never stored.
+- A snapshot with a higher feature level than that of this version is refused, because this version does not
+  know all of its content.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from itertools import takewhile
+from types import MappingProxyType
+from typing import TypeAlias
+
+from google.protobuf.message import DecodeError
+
+from liftbridge.core.metadata import mirrors
+from liftbridge.core.metadata.broker_operations import BrokerOperation, MarkBroker
+from liftbridge.core.metadata.brokers import Broker, Brokers
+from liftbridge.core.metadata.features import (
+    COMPARISON_LEVEL,
+    EXPLICIT_UPGRADE_LEVEL,
+    FEATURE_LEVEL,
+    check_level,
+    level_of,
+    supported_level,
+)
+from liftbridge.core.metadata.groups import Group, Groups
+from liftbridge.core.metadata.mirror_operations import MirrorOperation
+from liftbridge.core.metadata.model import (
+    NEVER,
+    NO_ERASURES,
+    Erasures,
+    Partition,
+    Stream,
+    Times,
+    decode_guarantees,
+    decode_mirror,
+    decode_settings,
+    encode_guarantees,
+    encode_mirror,
+    encode_settings,
+)
+from liftbridge.core.metadata.operations import (
+    AddPartitions,
+    ClusterOperation,
+    CreateStream,
+    DeleteStream,
+    FinishUpgrade,
+    GroupOperation,
+    Operation,
+    OperationError,
+    SetStreamReadonly,
+    decode_stream_id,
+)
+from liftbridge.core.metadata.pausing import (
+    PartitionsOperation,
+    changed,
+    chosen_partitions,
+    no_such_partition,
+)
+from liftbridge.core.metadata.placement import BrokerLoad, Placement
+from liftbridge.core.metadata.removal import check_removal
+from liftbridge.core.metadata.replica_operations import Balance, ReplicaOperation
+from liftbridge.core.metadata.replicas import Changed, Changes
+from liftbridge.core.metadata.stream_changes import changed as changed_stream
+from liftbridge.core.metadata.stream_changes import check_change
+from liftbridge.core.metadata.stream_operations import StreamOperation
+from liftbridge.core.metadata.stream_subjects import check_subjects
+from liftbridge.proto import internal_pb2
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+
+SNAPSHOT_VERSION = 1
+# They take 256 KiB in a snapshot. While a broker is absent, far fewer streams are deleted.
+DELETED_IDS_KEPT = 16_384
+
+# The same for names. A name is dropped only after so many other deletions, so a cursor position of a deleted
+# stream is not taken for one of a later stream.
+DELETIONS_KEPT = 16_384
+
+# The object that an operation has changed.
+Outcome: TypeAlias = Stream | Group | Changed
+
+
+class SnapshotError(ValueError):
+    """Bytes that are not a cluster snapshot, or one that this version does not know."""
+
+
+class ClusterState:
+    """Streams, partitions, consumer groups and brokers after a number of operations."""
+
+    def __init__(self) -> None:
+        self._applied_index = 0
+        self._streams: dict[str, Stream] = {}
+        self._by_id: dict[uuid.UUID, Stream] = {}
+        self._deleted: dict[uuid.UUID, None] = {}  # an ordered set, the oldest first
+        self._deletions: dict[str, int] = {}  # by names without a stream, the newest last
+        self._changed: dict[uuid.UUID, int] = {}  # of `_by_id` and `_deleted`, the latest change last
+        self._in_sync: Counter[str] = Counter()
+        self._hosted: Counter[str] = Counter()
+        self._led: Counter[str] = Counter()
+        self._groups = Groups()
+        self._brokers = Brokers()
+        self._feature_level = 0
+        self._inherited_level = 0  # of the last release without explicit upgrades, or of the first broker
+        self._upgraded_index = 0
+        self._balancing = False
+
+    @property
+    def applied_index(self) -> int:
+        """Index of the last applied operation; 0 before the first."""
+        return self._applied_index
+
+    @property
+    def streams(self) -> Mapping[str, Stream]:
+        """All streams by name, in order of creation; a live view."""
+        return MappingProxyType(self._streams)
+
+    @property
+    def groups(self) -> Mapping[str, Group]:
+        """All consumer groups by id, in order of creation; a live view."""
+        return self._groups.by_id
+
+    @property
+    def coordinated(self) -> Mapping[str, int]:
+        """The number of consumer groups that each broker coordinates; a live view."""
+        return self._groups.coordinated
+
+    @property
+    def brokers(self) -> Mapping[str, Broker]:
+        """All brokers that ever registered, by id; a live view."""
+        return self._brokers.by_id
+
+    @property
+    def registry(self) -> Brokers:
+        """The registry with the methods that elections need; read only."""
+        return self._brokers
+
+    @property
+    def balancing(self) -> bool:
+        """Whether replicas are being spread evenly."""
+        return self._balancing
+
+    @property
+    def feature_level(self) -> int:
+        """The feature level in effect: a broker needs it to apply the operations so far (`features.py`)."""
+        return self._feature_level
+
+    @property
+    def usable_level(self) -> int:
+        """The highest feature level that can be used without preventing a rollback to the previous release.
+
+        It can be above `feature_level` after an upgrade from a release that raised the level only on demand.
+        """
+        supported = supported_level(self.brokers.values())
+        inherited = supported if supported < EXPLICIT_UPGRADE_LEVEL else self._inherited_level
+        return max(self._feature_level, inherited)
+
+    @property
+    def upgraded_index(self) -> int:
+        """Index of the last operation that raised the level that all brokers support; 0 if none is known."""
+        return self._upgraded_index
+
+    def in_effect(self, level: int) -> bool:
+        """Whether the formats and operations of a feature level may be used. This never becomes false."""
+        return self._feature_level >= level
+
+    def permits(self, operation: Operation) -> bool:
+        """Whether an operation can be committed without finishing an upgrade. Whatever proposes an operation
+        that no user has asked for checks this first, and otherwise falls back to an older one."""
+        return level_of(operation) <= self.usable_level
+
+    @property
+    def deleted_ids(self) -> Collection[uuid.UUID]:
+        """UUIDs of the streams deleted most recently, the newest last; a live view."""
+        return self._deleted.keys()
+
+    def deletion_of(self, name: str) -> int:
+        """Return the index of the operation that deleted the last stream of a name, not counting the current
+        one; 0 if none is known."""
+        stream = self._streams.get(name)
+        return self._deletions.get(name, 0) if stream is None else stream.after_deletion
+
+    def changed_since(self, index: int) -> Collection[uuid.UUID]:
+        """Return UUIDs of the streams that operations after `index` created, changed or deleted, the latest
+        last.
+
+        Deleted ones are included as long as they are in `deleted_ids`. The time depends only on the number of
+        results.
+        """
+        newest_first = takewhile(lambda each: self._changed[each] > index, reversed(self._changed))
+        return list(newest_first)[::-1]
+
+    def in_sync(self, broker: str) -> int:
+        """Return the number of partitions in whose ISR a broker is, including paused ones."""
+        return self._in_sync[broker]
+
+    def stream(self, name: str) -> Stream:
+        """Return the stream of a name. Raises MetadataError NOT_FOUND."""
+        stream = self._streams.get(name)
+        if stream is None:
+            raise _no_such_stream(name)
+        return stream
+
+    def stream_by_id(self, stream_id: uuid.UUID) -> Stream | None:
+        """Return the stream with a UUID, or None."""
+        return self._by_id.get(stream_id)
+
+    def partition(self, name: str, partition_id: int) -> Partition:
+        """Return a partition of a stream. Raises MetadataError NOT_FOUND."""
+        partitions = self.stream(name).partitions
+        if not 0 <= partition_id < len(partitions):
+            raise no_such_partition(self._streams[name], partition_id)
+        return partitions[partition_id]
+
+    def load(self, broker: str) -> BrokerLoad:
+        """Return the load of a broker; zeros for an unknown one."""
+        return BrokerLoad(broker, self._hosted[broker], self._led[broker])
+
+    def check(self, operation: Operation) -> None:
+        """Raise the MetadataError with which `apply` would refuse the operation."""
+        check_level(operation, self._feature_level, self.brokers.values())
+        if isinstance(operation, GroupOperation):
+            self._groups.check(operation, self._streams)
+        elif isinstance(operation, CreateStream):
+            self._check_create(operation)
+        elif isinstance(operation, AddPartitions):
+            self._check_add_partitions(operation)
+        elif isinstance(operation, DeleteStream):
+            self._check_delete(operation)
+        elif isinstance(operation, StreamOperation):
+            check_change(self._same_stream(operation), operation)
+        elif isinstance(operation, MirrorOperation):
+            mirrors.check_change(self._same_stream(operation), operation)
+        elif isinstance(operation, BrokerOperation):
+            self._brokers.check(operation, self._hosts(operation.broker))
+            if isinstance(operation, MarkBroker):
+                check_removal(operation, self._streams.values(), self._brokers)
+        elif not isinstance(operation, ReplicaOperation | Balance | FinishUpgrade):
+            self._check_partitions(operation)
+
+    def apply(self, index: int, operation: Operation) -> Outcome:
+        """Apply a committed operation.
+
+        Arguments:
+            index: its index, greater than that of every earlier operation.
+            operation: the operation.
+
+        Returns the created or changed stream, or the deleted one. An operation on a consumer group returns
+        the group, without members if it has ended. One on replicas or a broker returns what it has changed
+        and refused. Raises MetadataError if a precondition does not hold; then nothing has changed.
+        """
+        assert index > self._applied_index, (index, self._applied_index)
+        self.check(operation)
+        outcome: Outcome
+        if isinstance(operation, GroupOperation):
+            outcome = self._groups.apply(index, operation, self._streams)
+        elif isinstance(operation, CreateStream):
+            outcome = self._created(index, operation)
+            self._add(outcome)
+            self._groups.stream_changed(index, operation.name, self._streams)
+        elif isinstance(operation, AddPartitions):
+            outcome = self._grown(index, operation)
+            self._replace(outcome)
+            self._groups.stream_changed(index, operation.name, self._streams)
+        elif isinstance(operation, DeleteStream):
+            outcome = self._streams[operation.name]
+            self._remove(outcome)
+            self._note_deletion(outcome, index if operation.noted else outcome.after_deletion)
+            self._groups.stream_changed(index, operation.name, self._streams)
+        elif isinstance(operation, StreamOperation):
+            outcome = changed_stream(index, self._streams[operation.name], operation)
+            self._replace(outcome)
+        elif isinstance(operation, MirrorOperation):
+            outcome = mirrors.changed(index, self._streams[operation.name], operation)
+            self._replace(outcome)
+        elif isinstance(operation, ClusterOperation):
+            outcome = self._apply_to_cluster(index, operation)
+        elif isinstance(operation, Balance):
+            self._balancing = not operation.end
+            outcome = Changed(())
+        elif isinstance(operation, FinishUpgrade):
+            outcome = Changed(())
+        else:
+            outcome = changed(index, self._streams[operation.name], operation)
+            self._replace(outcome)
+        self._applied_index = index
+        self._feature_level = max(self._feature_level, level_of(operation))
+        return outcome
+
+    def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> Changed:
+        compares = max(self._feature_level, level_of(operation)) >= COMPARISON_LEVEL
+        changes = Changes(index, self._by_id, self._brokers, self._led, compares=compares)
+        if isinstance(operation, BrokerOperation):
+            before = self.brokers.get(operation.broker)
+            outcome = changes.of_broker(operation, before, self._apply_to_brokers(index, operation))
+        else:
+            outcome = changes.of_replicas(operation)
+        for stream in changes.streams():
+            self._replace(stream)
+        return outcome
+
+    def _apply_to_brokers(self, index: int, operation: BrokerOperation) -> Broker:
+        is_first, before = not self.brokers, supported_level(self.brokers.values())
+        record = self._brokers.apply(index, operation)
+        after = supported_level(self.brokers.values())
+        if is_first and after >= EXPLICIT_UPGRADE_LEVEL:
+            self._inherited_level = after
+        elif after > before and after >= EXPLICIT_UPGRADE_LEVEL:
+            self._upgraded_index = index
+            if before < EXPLICIT_UPGRADE_LEVEL:
+                self._inherited_level = before
+        return record
+
+    def snapshot(self) -> bytes:
+        """Encode the whole state. Equal states have equal encodings."""
+        return internal_pb2.ClusterSnapshot(
+            version=SNAPSHOT_VERSION,
+            applied_index=self._applied_index,
+            streams=[_encode_stream(stream) for stream in self._streams.values()],
+            deleted_stream_ids=[stream_id.bytes for stream_id in self._deleted],
+            groups=self._groups.encode(),
+            brokers=self._brokers.encode(),
+            feature_level=self._feature_level,
+            inherited_level=self._inherited_level,
+            upgraded_index=self._upgraded_index,
+            balancing=self._balancing,
+            deletions=[
+                internal_pb2.NotedDeletion(name=name, index=index) for name, index in self._deletions.items()
+            ],
+        ).SerializeToString(deterministic=True)
+
+    def restore(self, data: bytes) -> None:
+        """Replace this state by one from `snapshot`. Raises SnapshotError and then changes nothing."""
+        restored = ClusterState()
+        message = internal_pb2.ClusterSnapshot()
+        try:
+            message.ParseFromString(data)
+            if message.version != SNAPSHOT_VERSION:
+                raise SnapshotError(
+                    f"the snapshot has layout version {message.version}, this version of liftbridge knows "
+                    f"{SNAPSHOT_VERSION}; start the version that wrote it, or a newer one"
+                )
+            if message.feature_level > FEATURE_LEVEL:
+                raise SnapshotError(
+                    f"the snapshot has feature level {message.feature_level}, this version of liftbridge "
+                    f"{FEATURE_LEVEL}; start the version that wrote it, or a newer one"
+                )
+            for stored in message.streams:
+                stream = _decode_stream(stored)
+                if stream.name in restored._streams or stream.stream_id in restored._by_id:
+                    raise SnapshotError(f"the snapshot holds stream {stream.name!r} twice")
+                restored._add(stream)
+            restored._deleted = dict.fromkeys(decode_stream_id(data) for data in message.deleted_stream_ids)
+            restored._deletions = {each.name: each.index for each in message.deletions}
+            restored._groups = Groups.decode(message.groups)
+            restored._brokers = Brokers.decode(message.brokers)
+        except (DecodeError, OperationError) as error:
+            raise SnapshotError(f"the snapshot is damaged: {error}") from error
+        restored._applied_index = message.applied_index
+        # A snapshot does not have the order of changes, so all streams count as changed.
+        restored._changed = dict.fromkeys([*restored._deleted, *restored._by_id], message.applied_index)
+        restored._feature_level = message.feature_level
+        restored._inherited_level = message.inherited_level
+        restored._upgraded_index = message.upgraded_index
+        restored._balancing = message.balancing
+        # Assign everything at once, so that no state is half restored.
+        self.__dict__.update(restored.__dict__)
+
+    def _check_create(self, operation: CreateStream) -> None:
+        if operation.name in self._streams:
+            raise MetadataError(
+                MetadataCode.ALREADY_EXISTS,
+                f"stream {operation.name!r} exists already; delete it first or choose another name",
+            )
+        if operation.stream_id in self._by_id or operation.stream_id in self._deleted:
+            raise invalid(f"stream id {operation.stream_id} has been used before; take a fresh one")
+        if not operation.name or not operation.subject:
+            raise invalid("a stream needs a name and a subject")
+        if not operation.partitions:
+            raise invalid(f"stream {operation.name!r} needs at least one partition")
+        check_subjects((operation.subject, *operation.more_subjects), len(operation.partitions))
+        self._check_placed(operation, 0)
+
+    def _check_add_partitions(self, operation: AddPartitions) -> None:
+        stream = self._same_stream(operation)
+        count = len(stream.partitions)
+        if operation.first != count:
+            raise MetadataError(
+                MetadataCode.FAILED_PRECONDITION,
+                f"stream {operation.name!r} has {count} partitions by now, not {operation.first}",
+            )
+        if not operation.partitions:
+            raise invalid(f"the operation adds no partition to stream {operation.name!r}")
+        check_subjects(stream.subjects, count + len(operation.partitions))
+        self._check_placed(operation, count)
+
+    def _check_placed(self, operation: CreateStream | AddPartitions, first: int) -> None:
+        """Check the placement of new partitions, whose ids start at `first`."""
+        self._groups.check_stream(operation.name, len(operation.partitions))
+        for partition_id, placement in enumerate(operation.partitions, first):
+            if placement.leader not in placement.replicas:
+                raise invalid(
+                    f"leader {placement.leader!r} of partition {partition_id} of stream "
+                    f"{operation.name!r} is not among its replicas"
+                )
+            if len(set(placement.replicas)) != len(placement.replicas):
+                raise invalid(
+                    f"partition {partition_id} of stream {operation.name!r} has a replica twice on one broker"
+                )
+            if self._brokers.known_dead(placement.leader):
+                raise MetadataError(
+                    MetadataCode.FAILED_PRECONDITION,
+                    f"leader {placement.leader!r} of partition {partition_id} of stream {operation.name!r} "
+                    "is fenced or was removed; place it on another broker",
+                )
+
+    def _check_delete(self, operation: DeleteStream) -> None:
+        self._same_stream(operation)
+
+    def _check_partitions(self, operation: PartitionsOperation) -> None:
+        stream = self._same_stream(operation)
+        chosen_partitions(stream, operation.partitions)
+        if isinstance(operation, SetStreamReadonly) and not operation.readonly:
+            mirrors.refuse_mirror(stream, "it cannot be made writable")
+
+    def _same_stream(
+        self,
+        operation: PartitionsOperation | StreamOperation | MirrorOperation | AddPartitions | DeleteStream,
+    ) -> Stream:
+        """Return the stream that an operation means, and not a later one of the same name."""
+        stream = self.stream(operation.name)
+        if stream.stream_id != operation.stream_id:
+            raise _no_such_stream(operation.name)
+        return stream
+
+    def _created(self, index: int, operation: CreateStream) -> Stream:
+        stream = Stream(
+            name=operation.name,
+            subject=operation.subject,
+            more_subjects=operation.more_subjects,
+            group=operation.group,
+            stream_id=operation.stream_id,
+            creation_ns=operation.creation_ns,
+            settings=operation.settings,
+            partitions=self._placed(index, operation.partitions, 0),
+            guarantees=operation.guarantees,
+            after_deletion=self._deletions.get(operation.name, 0),
+        )
+        return stream if operation.mirror is None else mirrors.created(stream, operation.mirror)
+
+    def _placed(self, index: int, placements: Sequence[Placement], first: int) -> tuple[Partition, ...]:
+        """Return new partitions with ids from `first` on."""
+        return tuple(
+            Partition(
+                id=partition_id,
+                replicas=placement.replicas,
+                isr=tuple(each for each in placement.replicas if not self._brokers.known_dead(each)),
+                leader=placement.leader,
+                leader_epoch=index,
+                epoch=index,
+            )
+            for partition_id, placement in enumerate(placements, first)
+        )
+
+    def _grown(self, index: int, operation: AddPartitions) -> Stream:
+        """Return the stream with its new partitions. They are readonly if all others are."""
+        stream = self._streams[operation.name]
+        new = self._placed(index, operation.partitions, operation.first)
+        if all(partition.readonly for partition in stream.partitions):
+            times = stream.partitions[0].readonly_times
+            new = tuple(partition._replace(readonly=True, readonly_times=times) for partition in new)
+        return replace(stream, partitions=stream.partitions + new)
+
+    def _hosts(self, broker: str) -> bool:
+        """Whether it has a replica; paused partitions count."""
+        return any(
+            broker in partition.replicas
+            for stream in self._streams.values()
+            for partition in stream.partitions
+        )
+
+    def _add(self, stream: Stream) -> None:
+        self._streams[stream.name] = stream
+        self._by_id[stream.stream_id] = stream
+        self._deletions.pop(stream.name, None)  # the stream has it
+        self._count(stream, 1)
+
+    def _remove(self, stream: Stream) -> None:
+        del self._streams[stream.name]
+        del self._by_id[stream.stream_id]
+        self._count(stream, -1)
+        self._deleted[stream.stream_id] = None
+        if len(self._deleted) > DELETED_IDS_KEPT:
+            oldest = next(iter(self._deleted))
+            del self._deleted[oldest], self._changed[oldest]
+
+    def _note_deletion(self, stream: Stream, index: int) -> None:
+        if index:
+            self._deletions[stream.name] = index
+            if len(self._deletions) > DELETIONS_KEPT:
+                del self._deletions[next(iter(self._deletions))]
+
+    def _replace(self, stream: Stream) -> None:
+        """Replace a stream by its changed version."""
+        self._count(self._streams[stream.name], -1)
+        self._streams[stream.name] = stream
+        self._by_id[stream.stream_id] = stream
+        self._count(stream, 1)
+
+    def _count(self, stream: Stream, change: int) -> None:
+        """Update the counts of replicas and leaders for a change of a stream."""
+        self._changed.pop(stream.stream_id, None)
+        self._changed[stream.stream_id] = self._applied_index + 1  # the operation is not counted yet
+        for partition in stream.partitions:
+            for replica in partition.isr:
+                self._in_sync[replica] += change
+            if not partition.paused:
+                if partition.leader:
+                    self._led[partition.leader] += change
+                for replica in partition.replicas:
+                    self._hosted[replica] += change
+
+
+def _no_such_stream(name: str) -> MetadataError:
+    return MetadataError(MetadataCode.NOT_FOUND, f"No such stream: {name!r}")
+
+
+def _encode_stream(stream: Stream) -> internal_pb2.StreamState:
+    return internal_pb2.StreamState(
+        name=stream.name,
+        subject=stream.subject,
+        more_subjects=stream.more_subjects,
+        group=stream.group,
+        stream_id=stream.stream_id.bytes,
+        creation_ns=stream.creation_ns,
+        settings=encode_settings(stream.settings),
+        partitions=[
+            internal_pb2.PartitionState(
+                replicas=partition.replicas,
+                isr=partition.isr,
+                leader=partition.leader,
+                leader_epoch=partition.leader_epoch,
+                epoch=partition.epoch,
+                paused=partition.paused,
+                readonly=partition.readonly,
+                pause_first_ns=partition.pause_times.first_ns,
+                pause_latest_ns=partition.pause_times.latest_ns,
+                readonly_first_ns=partition.readonly_times.first_ns,
+                readonly_latest_ns=partition.readonly_times.latest_ns,
+                elr=partition.elr,
+                last_known=partition.last_known,
+                unclean_epoch=partition.unclean_epoch,
+                adding=partition.adding,
+                removing=partition.removing,
+                running_for_move=partition.running_for_move,
+                purged=partition.purged,
+                compares_on_resume=partition.compares_on_resume,
+                erased=partition.erasures.offsets,
+                erased_forgotten=partition.erasures.forgotten,
+                erased_end=partition.erasures.end,
+            )
+            for partition in stream.partitions
+        ],
+        resume_all=stream.resume_all,
+        mirror=encode_mirror(stream.mirror),
+        promoted_at=stream.promoted_at,
+        promoted_state_ns=stream.promoted_state_ns,
+        guarantees=encode_guarantees(stream.guarantees),
+        after_deletion=stream.after_deletion,
+    )
+
+
+def _decode_stream(message: internal_pb2.StreamState) -> Stream:
+    return Stream(
+        name=message.name,
+        subject=message.subject,
+        more_subjects=tuple(message.more_subjects),
+        group=message.group,
+        stream_id=decode_stream_id(message.stream_id),
+        creation_ns=message.creation_ns,
+        settings=decode_settings(message.settings),
+        partitions=tuple(
+            Partition(
+                id=partition_id,
+                replicas=tuple(partition.replicas),
+                isr=tuple(partition.isr),
+                leader=partition.leader,
+                leader_epoch=partition.leader_epoch,
+                epoch=partition.epoch,
+                paused=partition.paused,
+                readonly=partition.readonly,
+                pause_times=_times(partition.pause_first_ns, partition.pause_latest_ns),
+                readonly_times=_times(partition.readonly_first_ns, partition.readonly_latest_ns),
+                elr=tuple(partition.elr),
+                last_known=tuple(partition.last_known),
+                unclean_epoch=partition.unclean_epoch,
+                adding=tuple(partition.adding),
+                removing=tuple(partition.removing),
+                running_for_move=partition.running_for_move,
+                purged=partition.purged,
+                compares_on_resume=partition.compares_on_resume,
+                erasures=_erasures(partition),
+            )
+            for partition_id, partition in enumerate(message.partitions)
+        ),
+        resume_all=message.resume_all,
+        mirror=decode_mirror(message.mirror),
+        promoted_at=tuple(message.promoted_at),
+        promoted_state_ns=message.promoted_state_ns,
+        guarantees=decode_guarantees(message.guarantees),
+        after_deletion=message.after_deletion,
+    )
+
+
+def _erasures(partition: internal_pb2.PartitionState) -> Erasures:
+    if not partition.erased:
+        return NO_ERASURES
+    return Erasures(tuple(partition.erased), partition.erased_forgotten, partition.erased_end)
+
+
+def _times(first_ns: int, latest_ns: int) -> Times:
+    return Times(first_ns, latest_ns) if first_ns or latest_ns else NEVER

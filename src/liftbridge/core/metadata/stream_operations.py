@@ -1,0 +1,189 @@
+"""Operations that change an existing stream: its settings and subjects, and which messages it has.
+
+`stream_changes.py` has their effects.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from liftbridge.core.metadata.model import (
+    NO_MORE,
+    Guarantees,
+    StreamSettings,
+    decode_guarantees,
+    decode_settings,
+    encode_guarantees,
+    encode_settings,
+)
+from liftbridge.core.metadata.operation_format import decode_stream_id, envelope
+from liftbridge.proto import internal_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class EditStream:
+    """Change settings and subjects of a stream. NOT_FOUND as in `DeleteStream`.
+
+    Two edits of different settings do not undo each other, because an edit has only what it changes.
+
+    Attributes:
+        name, stream_id: as in `DeleteStream`.
+        settings: those that change. None leaves a setting as it is.
+        reset: names of settings that become None: the server's configuration holds again.
+        guarantees: of the stream afterwards. Only what follows from changed settings is used.
+        add_subjects, remove_subjects: see `stream_subjects.py`.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    settings: StreamSettings
+    reset: tuple[str, ...] = ()
+    guarantees: Guarantees = NO_MORE
+    add_subjects: tuple[str, ...] = ()
+    remove_subjects: tuple[str, ...] = ()
+
+    def encode(self) -> bytes:
+        """The stored form."""
+        body = internal_pb2.EditStream(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            settings=encode_settings(self.settings),
+            reset=self.reset,
+            add_subjects=self.add_subjects,
+            remove_subjects=self.remove_subjects,
+            guarantees=encode_guarantees(self.guarantees),
+        )
+        return envelope(internal_pb2.EDIT_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class Purge:
+    """The removal of the first messages of one partition.
+
+    Attributes:
+        partition: its id.
+        before: the lowest offset that stays.
+        leader_epoch: of the leader that has named the offset, at most one more than its high watermark.
+    """
+
+    partition: int
+    before: int
+    leader_epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class PurgeStream:
+    """Remove the first messages of partitions.
+
+    NOT_FOUND as in `DeleteStream`, or for a partition. FAILED_PRECONDITION if an unclean election came after
+    the offset was named: other messages may have it.
+
+    Attributes:
+        name, stream_id: as in `DeleteStream`.
+        partitions: what is removed of which.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    partitions: tuple[Purge, ...]
+
+    def encode(self) -> bytes:
+        """The stored form."""
+        body = internal_pb2.PurgeStream(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partitions=[
+                internal_pb2.Purge(
+                    partition=each.partition, before=each.before, leader_epoch=each.leader_epoch
+                )
+                for each in self.partitions
+            ],
+        )
+        return envelope(internal_pb2.PURGE_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class EraseMessages:
+    """Erase messages of a partition on all its replicas (`erasures.py`).
+
+    NOT_FOUND and FAILED_PRECONDITION as in `PurgeStream`. RESOURCE_EXHAUSTED if replicas have not completed
+    too many earlier erasures.
+
+    Attributes:
+        name, stream_id: as in `DeleteStream`.
+        partition: its id.
+        offsets: of the messages.
+        leader_epoch: of the leader that has found them committed.
+        confirmed: so many erasures of the partition are complete on the brokers `confirmed_by`.
+    """
+
+    name: str
+    stream_id: uuid.UUID
+    partition: int
+    offsets: tuple[int, ...]
+    leader_epoch: int
+    confirmed: int = 0
+    confirmed_by: tuple[str, ...] = ()
+
+    def encode(self) -> bytes:
+        """The stored form."""
+        body = internal_pb2.EraseMessages(
+            name=self.name,
+            stream_id=self.stream_id.bytes,
+            partition=self.partition,
+            offsets=self.offsets,
+            leader_epoch=self.leader_epoch,
+            confirmed=self.confirmed,
+            confirmed_by=self.confirmed_by,
+        )
+        return envelope(internal_pb2.ERASE_MESSAGES, body)
+
+
+StreamOperation: TypeAlias = EditStream | PurgeStream | EraseMessages
+
+
+def _decode_edit(body: bytes) -> EditStream:
+    message = internal_pb2.EditStream.FromString(body)
+    return EditStream(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        settings=decode_settings(message.settings),
+        reset=tuple(message.reset),
+        add_subjects=tuple(message.add_subjects),
+        remove_subjects=tuple(message.remove_subjects),
+        guarantees=decode_guarantees(message.guarantees),
+    )
+
+
+def _decode_purge(body: bytes) -> PurgeStream:
+    message = internal_pb2.PurgeStream.FromString(body)
+    return PurgeStream(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partitions=tuple(
+            Purge(each.partition, each.before, each.leader_epoch) for each in message.partitions
+        ),
+    )
+
+
+def _decode_erase(body: bytes) -> EraseMessages:
+    message = internal_pb2.EraseMessages.FromString(body)
+    return EraseMessages(
+        name=message.name,
+        stream_id=decode_stream_id(message.stream_id),
+        partition=message.partition,
+        offsets=tuple(message.offsets),
+        leader_epoch=message.leader_epoch,
+        confirmed=message.confirmed,
+        confirmed_by=tuple(message.confirmed_by),
+    )
+
+
+DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
+    internal_pb2.EDIT_STREAM: _decode_edit,
+    internal_pb2.PURGE_STREAM: _decode_purge,
+    internal_pb2.ERASE_MESSAGES: _decode_erase,
+}

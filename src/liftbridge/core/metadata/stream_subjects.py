@@ -1,0 +1,69 @@
+"""The rules for the subjects of one stream.
+
+Partition 0 records every subject of its stream, and partition N records `<subject>.<N>` for each of them.
+The subjects of one partition may overlap, because NATS gives a message to one subscription of a queue group.
+Different partitions have different queue groups. So their subjects must not overlap, or both would store the
+message.
+
+Invariants:
+- The first subject never changes. Servers publish the messages of gRPC clients to it, and they learn of an
+  edit at different times.
+- No NATS subject belongs to two partitions of a stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.subject_index import SubjectIndex
+from liftbridge.core.metadata.validation import MAX_PARTITIONS, check_subject_count, resolve_partitions, shown
+from liftbridge.protocol.metadata_errors import invalid
+
+# Each subject of each partition is a subscription at NATS.
+MAX_SUBSCRIPTIONS = MAX_PARTITIONS
+
+
+def check_subjects(subjects: Sequence[str], partitions: int) -> None:
+    """Check that a stream can have these subjects and partitions; MetadataError INVALID_ARGUMENT."""
+    if len(subjects) == 1:
+        return
+    check_subject_count(subjects)
+    if len(subjects) * partitions > MAX_SUBSCRIPTIONS:
+        raise invalid(
+            f"{len(subjects)} subjects in {partitions} partitions need more than {MAX_SUBSCRIPTIONS} "
+            "subscriptions at NATS; use wildcards, or fewer partitions"
+        )
+    if partitions == 1:
+        return
+    index = SubjectIndex()
+    for subject in subjects:
+        resolve_partitions(partitions, subject)
+        index.put(subject, [subject], partitions)
+    for subject in subjects:
+        for other, partition in index.recorders(subject):
+            if partition:
+                raise invalid(
+                    f"subject {shown(subject)} collides with {shown(f'{other}.{partition}')}, which "
+                    f"partition {partition} records for subject {shown(other)}, so two partitions would "
+                    "store the same message; leave out one of the subjects, or use one partition"
+                )
+
+
+def edited_subjects(stream: Stream, added: Sequence[str], removed: Collection[str]) -> tuple[str, ...]:
+    """Return the subjects of a stream after an edit. A repeated edit changes nothing.
+
+    Raises MetadataError INVALID_ARGUMENT.
+    """
+    gone = set(removed)
+    if stream.subject in gone:
+        raise invalid(
+            f"{shown(stream.subject)} is the first subject of stream {stream.name!r} and stays, because "
+            "messages of gRPC clients travel on it; `liftbridge stream copy` makes a stream with another one"
+        )
+    for subject in added:
+        if subject in gone:
+            raise invalid(f"subject {shown(subject)} cannot be added and removed at once")
+    subjects = tuple(each for each in dict.fromkeys((*stream.subjects, *added)) if each not in gone)
+    check_subjects(subjects, len(stream.partitions))
+    return subjects

@@ -1,0 +1,105 @@
+"""Finds the partitions that record a NATS subject, while streams come and go.
+
+A stream with the subject `a` and three partitions records `a`, `a.1` and `a.2`. The subjects of streams form
+a tree of tokens, so a search does not depend on the number of streams that record other subjects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.recorded_subjects import partition_counts, partition_of_token
+
+
+class _Node:
+    """A token behind those of its parents. `streams` has the partition counts of those that end with it."""
+
+    __slots__ = ("children", "streams")
+
+    def __init__(self) -> None:
+        self.children: dict[str, _Node] = {}
+        self.streams: dict[str, int] = {}
+
+    def matching(self, token: str) -> list[_Node]:
+        """Return the children that have a token in common with this one, except for `>`."""
+        if token == "*":  # noqa: S105
+            return [child for name, child in self.children.items() if name != ">"]
+        return [self.children[name] for name in (token, "*") if name in self.children]
+
+
+class SubjectIndex:
+    """The subjects of streams, by the names of these."""
+
+    def __init__(self) -> None:
+        self._root = _Node()
+        self._subjects: dict[str, Sequence[str]] = {}
+
+    def put(self, stream: str, subjects: Sequence[str], partitions: int) -> None:
+        """Add or replace a stream. Its subjects differ from each other."""
+        self._put(stream, dict.fromkeys(subjects, partitions))
+
+    def put_stream(self, stream: Stream) -> None:
+        """Add or replace a stream with everything that it records."""
+        self._put(stream.name, partition_counts(stream))
+
+    def _put(self, stream: str, counts: Mapping[str, int]) -> None:
+        self.remove(stream)
+        for subject, partitions in counts.items():
+            node = self._root
+            for token in subject.split("."):
+                node = node.children.setdefault(token, _Node())
+            node.streams[stream] = partitions
+        self._subjects[stream] = tuple(counts)
+
+    def remove(self, stream: str) -> None:
+        """Remove a stream, if it is there."""
+        for subject in self._subjects.pop(stream, ()):
+            self._remove(stream, subject.split("."))
+
+    def _remove(self, stream: str, tokens: list[str]) -> None:
+        nodes = [self._root]
+        for token in tokens:
+            nodes.append(nodes[-1].children[token])
+        del nodes[-1].streams[stream]
+        while tokens and not (nodes[-1].streams or nodes[-1].children):
+            nodes.pop()
+            del nodes[-1].children[tokens.pop()]
+
+    def recorders(self, subject: str) -> Iterator[tuple[str, int]]:
+        """Yield the stream and the id of each partition that gets some of the messages on a subject, which
+        may have wildcards. A partition comes once for each of its subjects that does."""
+        tokens = subject.split(".")
+        nodes = [self._root]
+        for place, token in enumerate(tokens, 1):
+            for node in nodes:
+                if place == len(tokens):
+                    yield from _later_partitions(node, token)
+                if token == ">":  # noqa: S105
+                    yield from _all_below(node)
+                elif ">" in node.children:
+                    yield from ((stream, 0) for stream in node.children[">"].streams)
+            if token == ">":  # noqa: S105
+                return
+            nodes = [child for node in nodes for child in node.matching(token)]
+        yield from ((stream, 0) for node in nodes for stream in node.streams)
+
+
+def _later_partitions(node: _Node, last: str) -> Iterator[tuple[str, int]]:
+    """Yield the partitions above 0 of the streams of a node whose numbers match a token."""
+    number = partition_of_token(last)
+    for stream, count in node.streams.items():
+        if last in ("*", ">"):
+            yield from ((stream, each) for each in range(1, count))
+        elif number < count:
+            yield stream, number
+
+
+def _all_below(node: _Node) -> Iterator[tuple[str, int]]:
+    """Yield all partitions of the streams with more tokens than a node."""
+    below = list(node.children.values())
+    while below:
+        node = below.pop()
+        below += node.children.values()
+        for stream, count in node.streams.items():
+            yield from ((stream, each) for each in range(count))

@@ -1,0 +1,63 @@
+"""Reads the headers that delay a job: `Liftbridge-Deliver-At` and `Liftbridge-Delay` (proto/queue.proto)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from liftbridge.core.metadata.validation import shown
+from liftbridge.native._wire import delay_of, deliver_at_of
+
+SECOND = 1_000_000_000
+# The year 2255, as in native/wire/delays.pxi, which parses the values.
+_LATEST = 9_000_000_000 * SECOND
+
+_MAX_LONGEST = 16
+
+
+class LongestDelays:
+    """Tracks the longest delay among the jobs that are not due yet, to compare it with the retention.
+
+    Attributes:
+        pairs: delays and due times, in ns. Delays fall and due times rise, because a job is of no interest if
+            another has a longer delay and is due later.
+    """
+
+    def __init__(self, pairs: Iterable[tuple[int, int]] = ()) -> None:
+        self.pairs = list(pairs)
+
+    def longest(self, wall: int) -> int:
+        """Return the longest delay of a job that is due after a time; 0 if there is none."""
+        return next((delay for delay, due in self.pairs if due > wall), 0)
+
+    def add(self, pairs: Iterable[tuple[int, int]], wall: int) -> None:
+        """Note the delays and due times of jobs."""
+        kept: list[tuple[int, int]] = []
+        for pair in sorted((*self.pairs, *pairs), reverse=True):
+            if pair[1] > (kept[-1][1] if kept else wall):
+                kept.append(pair)
+        while len(kept) > _MAX_LONGEST:  # merge neighbours, which overstates the delay of the second
+            merged = [(one[0], other[1]) for one, other in zip(kept[::2], kept[1::2], strict=False)]
+            kept = merged + kept[2 * len(merged) :]
+        self.pairs = kept
+
+
+def due_time(timestamp: int, deliver_at: bytes | None, delay: bytes | None) -> int | str:
+    """Return when a job is due, in ns since the epoch, or the reason why its headers are invalid.
+
+    Arguments:
+        timestamp: of the message.
+        deliver_at, delay: the values of the headers; None for a missing one.
+    """
+    at = 0 if deliver_at is None else deliver_at_of(deliver_at)
+    if at < 0:
+        return (
+            f"the header Liftbridge-Deliver-At is {shown(deliver_at or b'')}; it must be seconds since 1970, "
+            "or a time with a zone such as 2030-01-31T08:00:00Z"
+        )
+    after = 0 if delay is None else delay_of(delay)
+    if after < 0:
+        return (
+            f"the header Liftbridge-Delay is {shown(delay or b'')}; it must be seconds, or a duration such "
+            "as 1h30m"
+        )
+    return max(at, min(timestamp + after, _LATEST) if after else 0)

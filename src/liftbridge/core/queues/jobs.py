@@ -1,0 +1,182 @@
+"""The open jobs of a queue in one partition: those that were read and are not finished.
+
+Most jobs succeed at their first delivery. Such a plain job is only an offset in a set, so batches of them
+need no bytecode per job. A job that is delayed or has failed gets a `Job`. These are stored in pages, and a
+write has only the pages that have changed.
+
+Invariants:
+- An open job is either in `plain` or in `tracked`.
+- It is in one of `ready`, `suspects`, `deferred`, `delayed` and `dying`, or else one worker holds it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, insort
+from collections.abc import Collection
+from dataclasses import dataclass
+from itertools import takewhile
+
+# Neighbours share a page. The numbers of pages repeat, so a queue has a limited number of keys.
+PAGE_OFFSETS = 32
+PAGES = 4096
+NO_LETTER = -1
+# A job that was released so often after its start goes to the back.
+DEFERRING_RELEASES = 2
+
+
+@dataclass(slots=True)
+class Job:
+    """What is known of a job that is not plain.
+
+    Attributes:
+        failures: deliveries that have failed. A running one does not count yet.
+        due: when it may be delivered, in ns since the epoch.
+        letter: the offset of the dead letter from which it came back. That copy replaces a removed message.
+        reason: why it is dying. It may quote the job, so it is never stored: an erasure could not remove it.
+        since: if the letter of a dying job is stored already, then at this offset or later.
+        crashes: how many workers have died with it since it last had a result. Above 0, it is a suspect.
+        batch: how many suspects may run together, including this one.
+        releases: how often a worker has given it back after its start.
+    """
+
+    failures: int = 0
+    due: int = 0
+    letter: int = NO_LETTER
+    reason: str = ""
+    since: int = 0
+    crashes: int = 0
+    batch: int = 0
+    releases: int = 0
+
+
+def page_of(offset: int) -> int:
+    """Return the number of the page that stores a tracked job."""
+    return offset // PAGE_OFFSETS % PAGES
+
+
+class OpenJobs:
+    """See the module.
+
+    Attributes:
+        ready, suspects: the offsets of the jobs that are due, in ascending order.
+        deferred: jobs that went to the back, each with the offset up to which other jobs go first.
+        dying: jobs that become dead letters, each with the number of the write that stores this.
+        pages: the offsets of the tracked jobs on each page.
+        changed_pages: those that the next write has to store.
+    """
+
+    def __init__(self) -> None:
+        self.plain: set[int] = set()
+        self.tracked: dict[int, Job] = {}
+        self.ready: list[int] = []
+        self.suspects: list[int] = []
+        self.deferred: dict[int, int] = {}
+        self.delayed: set[int] = set()
+        self.dying: dict[int, int] = {}
+        self.pages: dict[int, set[int]] = {}
+        self.changed_pages: set[int] = set()
+        self._timers: list[tuple[int, int]] = []  # a heap of times and offsets; some may be outdated
+
+    def __len__(self) -> int:
+        return len(self.plain) + len(self.tracked)
+
+    def __contains__(self, offset: int) -> bool:
+        return offset in self.plain or offset in self.tracked
+
+    def failures(self, offset: int) -> int:
+        """Return how many deliveries of an open job have failed."""
+        job = self.tracked.get(offset)
+        return 0 if job is None else job.failures
+
+    def change(self, offset: int) -> Job:
+        """Return a job for the caller to change. It is open and tracked from here on."""
+        page = page_of(offset)
+        self.changed_pages.add(page)
+        job = self.tracked.get(offset)
+        if job is None:
+            self.plain.discard(offset)
+            self.pages.setdefault(page, set()).add(offset)
+            job = self.tracked[offset] = Job()
+        return job
+
+    def finish(self, offsets: set[int]) -> None:
+        """Forget open jobs that are in none of the lists."""
+        for offset in offsets - self.plain if self.tracked else ():
+            del self.tracked[offset]
+            page = page_of(offset)
+            self.changed_pages.add(page)
+            self.pages[page].remove(offset)
+            if not self.pages[page]:
+                del self.pages[page]
+        self.plain -= offsets
+
+    def make_ready(self, offsets: Collection[int]) -> None:
+        """Let open jobs wait for a worker."""
+        tracked = self.tracked
+        if suspects := {offset for offset in tracked.keys() & offsets if tracked[offset].crashes}:
+            _insert(self.suspects, suspects)
+            offsets = set(offsets) - suspects
+        _insert(self.ready, offsets)
+
+    def undefer(self, position: float) -> None:
+        """Make the deferred jobs ready that wait for no offset beyond a position."""
+        due = list(takewhile(lambda offset: self.deferred[offset] <= position, self.deferred))
+        for offset in due:
+            del self.deferred[offset]
+        self.make_ready(due)
+
+    def delay(self, offset: int, due: int) -> None:
+        """Let a job wait for a time."""
+        self.change(offset).due = due
+        self.delayed.add(offset)
+        heapq.heappush(self._timers, (due, offset))
+
+    def withdraw(self, offsets: set[int]) -> None:
+        """Take jobs out of the lists in which they wait."""
+        _remove(self.ready, offsets)
+        _remove(self.suspects, offsets)
+        for offset in self.deferred.keys() & offsets:
+            del self.deferred[offset]
+        self.delayed -= offsets
+        if len(self._timers) > 2 * len(self.delayed) + 64:
+            self._timers = sorted((self.tracked[offset].due, offset) for offset in self.delayed)
+
+    @property
+    def next_due(self) -> int | None:
+        """No delayed job is due before this time. None without any."""
+        return self._timers[0][0] if self._timers else None
+
+    def wake(self, wall: int) -> None:
+        """Make the delayed jobs ready that are due at a time."""
+        woken = []
+        while self._timers and self._timers[0][0] <= wall:
+            due, offset = heapq.heappop(self._timers)
+            if offset in self.delayed and self.tracked[offset].due == due:
+                self.delayed.remove(offset)
+                woken.append(offset)
+        self.make_ready(woken)
+
+
+def between(rising: list[int], first: int, stop: int) -> list[int]:
+    """Return the offsets of an ascending list that are in a range."""
+    return rising[bisect_left(rising, first) : bisect_left(rising, stop)]
+
+
+def _insert(rising: list[int], offsets: Collection[int]) -> None:
+    if len(offsets) > 16:
+        rising += offsets
+        rising.sort()
+        return
+    for offset in offsets:
+        insort(rising, offset)
+
+
+def _remove(rising: list[int], offsets: set[int]) -> None:
+    if len(offsets) > 16:
+        rising[:] = [offset for offset in rising if offset not in offsets]
+        return
+    for offset in offsets:
+        index = bisect_left(rising, offset)
+        if rising[index : index + 1] == [offset]:
+            del rising[index]

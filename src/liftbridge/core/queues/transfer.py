@@ -1,0 +1,75 @@
+"""Carries the stored state of a queue to a copy of its stream, for restores and mirrors.
+
+The parts are copied as they are, except for what refers to the original cluster: its workers, its leader
+epochs and the UUIDs of its streams. Jobs that were in progress are open again, with their earlier failures.
+
+Invariant: a copied queue never counts an offset as read that its partition did not get from the original.
+
+Tests: tests/cli/test_cli_backup_state.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from liftbridge.core.queues.stored import HEAD, WORKERS
+from liftbridge.core.queues.table import FENCE, Request
+from liftbridge.proto import backup_pb2
+from liftbridge.proto import queue_state_pb2 as pb
+
+# The log of a copy has epochs of its own, and none of them means that it has lost messages.
+_ANY_EPOCH = 2**64 - 1
+
+
+def read_request(name: pb.Name, stream_id: bytes) -> Request:
+    """Return the request for the parts of a queue. It does not disturb a running queue."""
+    return Request(kind=Request.READ, fence=pb.Fence(name=name, stream_id=stream_id))
+
+
+def is_copy(parts: Mapping[str, bytes]) -> bool:
+    """Whether these are the parts of a copied queue that no leader has loaded."""
+    return FENCE in parts and not pb.Fence.FromString(parts[FENCE]).run
+
+
+def exported(parts: Mapping[str, bytes], dead_stream_id: bytes) -> backup_pb2.Queue | None:
+    """Return the stored parts of a queue for a copy. None if it has stored nothing yet.
+
+    `dead_stream_id` is the UUID of the current dead-letter stream, or empty if there is none.
+    """
+    if HEAD not in parts:
+        return None
+    head, fence = pb.Head.FromString(parts[HEAD]), pb.Fence.FromString(parts[FENCE])
+    has_letters = bool(dead_stream_id) and head.dead_stream_id == dead_stream_id
+    head.ClearField("started")
+    head.log_epoch, head.origin = _ANY_EPOCH, head.origin or fence.stream_id
+    queue = backup_pb2.Queue(
+        parts={name: part for name, part in parts.items() if name not in (FENCE, WORKERS)},
+        partitions=fence.partitions,
+        reach=max(head.next, sum(head.ahead)),
+        has_letters=has_letters,
+        letters_end=head.dead_until if has_letters else 0,
+    )
+    if head.HasField("copied_end"):
+        queue.reach = min(queue.reach, head.copied_end)
+    queue.parts[HEAD] = head.SerializeToString()
+    return queue
+
+
+def limit(queue: backup_pb2.Queue, end: int) -> None:
+    """Make a queue forget the offsets from `end` on, when it is loaded."""
+    if queue.reach > end:
+        head = pb.Head.FromString(queue.parts[HEAD])
+        head.copied_end = queue.reach = end
+        queue.parts[HEAD] = head.SerializeToString()
+
+
+def copy_request(fence: pb.Fence, queue: backup_pb2.Queue, dead_stream_id: bytes) -> Request:
+    """Return the request that stores an exported queue. One without parts removes the queue."""
+    kind = Request.COPY_MORE if queue.continues else Request.COPY
+    request = Request(kind=kind, fence=fence, parts=queue.parts)
+    request.fence.partitions = queue.partitions
+    if HEAD in queue.parts and queue.has_letters and dead_stream_id:
+        head = pb.Head.FromString(queue.parts[HEAD])
+        head.dead_stream_id = dead_stream_id
+        request.parts[HEAD] = head.SerializeToString()
+    return request

@@ -1,0 +1,60 @@
+"""Raft, which replicates the metadata. A pure core: its caller stores, sends and applies what it returns."""
+
+from __future__ import annotations
+
+from liftbridge.core.raft.codec import CodecError, decode_message, encode_message
+from liftbridge.core.raft.core import Raft
+from liftbridge.core.raft.invariant import InvariantError
+from liftbridge.core.raft.members_codec import MembersError, decode_members, encode_members
+from liftbridge.core.raft.messages import (
+    Append,
+    AppendReply,
+    Entry,
+    EntryKind,
+    HardState,
+    Members,
+    Message,
+    NodeId,
+    Removed,
+    Snapshot,
+    SnapshotChunk,
+    SnapshotMeta,
+    SnapshotReply,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
+from liftbridge.core.raft.options import Options
+from liftbridge.core.raft.ready import Ready, Refusal, Role, Stored
+
+__all__ = [
+    "Append",
+    "AppendReply",
+    "CodecError",
+    "Entry",
+    "EntryKind",
+    "HardState",
+    "InvariantError",
+    "Members",
+    "MembersError",
+    "Message",
+    "NodeId",
+    "Options",
+    "Raft",
+    "Ready",
+    "Refusal",
+    "Removed",
+    "Role",
+    "Snapshot",
+    "SnapshotChunk",
+    "SnapshotMeta",
+    "SnapshotReply",
+    "Stored",
+    "TimeoutNow",
+    "VoteReply",
+    "VoteRequest",
+    "decode_members",
+    "decode_message",
+    "encode_members",
+    "encode_message",
+]

@@ -1,0 +1,160 @@
+"""Encodes Raft messages as protobuf (`proto/internal.proto`), and decodes them strictly.
+
+Anybody who can reach the port can send bytes. Whatever a node of this program would not write raises
+`CodecError`: an unknown kind, a number too large to count on from, entries that are not consecutive or have a
+later term than their sender, contradictory members. Unknown fields are ignored, because later versions may
+add some. This allows rolling upgrades.
+"""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+
+from liftbridge.core.raft.members_codec import MembersError, decode_members, encode_members
+from liftbridge.core.raft.messages import (
+    Append,
+    AppendReply,
+    Entry,
+    EntryKind,
+    Message,
+    Removed,
+    SnapshotChunk,
+    SnapshotMeta,
+    SnapshotReply,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
+from liftbridge.proto import internal_pb2
+
+# Fields that are encoded unchanged, by the name of the body in a `RaftMessage`.
+_PLAIN: dict[str, tuple[type[Message], tuple[str, ...]]] = {
+    "vote_request": (VoteRequest, ("pre", "last_index", "last_term", "ballot", "forced")),
+    "vote_reply": (VoteReply, ("pre", "granted", "to_incarnation", "ballot")),
+    "append": (Append, ("sequence", "prev_index", "prev_term", "commit")),
+    "append_reply": (
+        AppendReply,
+        (
+            "to_incarnation",
+            "sequence",
+            "accepted",
+            "match",
+            "prev_index",
+            "hint_index",
+            "hint_term",
+            "last_index",
+        ),
+    ),
+    "snapshot_chunk": (SnapshotChunk, ("sequence", "offset", "total", "checksum", "data")),
+    "snapshot_reply": (SnapshotReply, ("to_incarnation", "sequence", "index", "received", "installed")),
+    "timeout_now": (TimeoutNow, ()),
+    "removed": (Removed, ("index",)),
+}
+_NAMES = {kind: name for name, (kind, _) in _PLAIN.items()}
+_HEADER = ("source", "target", "term", "incarnation")
+_DRAWN = ("source", "target", "incarnation", "to_incarnation")
+
+MAX_MESSAGE_BYTES = 64 << 20
+"""Larger than any message: an entry has at most half this size (`broker/metadata/journal_format.py`)."""
+MAX_NUMBER = (1 << 63) - 1
+"""Maximum of terms, indexes and other counters."""
+
+
+class CodecError(ValueError):
+    """Bytes that are not a valid message."""
+
+
+def encode_message(message: Message) -> bytes:
+    name = _NAMES[type(message)]
+    written = internal_pb2.RaftMessage(**{field: getattr(message, field) for field in _HEADER})
+    body = getattr(written, name)
+    body.SetInParent()
+    for field in _PLAIN[name][1]:
+        setattr(body, field, getattr(message, field))
+    if isinstance(message, Append):
+        for entry in message.entries:
+            body.entries.add(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)
+    elif isinstance(message, SnapshotChunk):
+        body.meta.index, body.meta.term = message.meta.index, message.meta.term
+        body.meta.members.ParseFromString(encode_members(message.meta.members))
+    return written.SerializeToString(deterministic=True)
+
+
+def decode_message(data: bytes) -> Message:
+    """Decode a message from `encode_message`. Raises CodecError."""
+    if len(data) > MAX_MESSAGE_BYTES:
+        raise CodecError(f"a message of a node has {len(data)} bytes, more than {MAX_MESSAGE_BYTES}")
+    read = internal_pb2.RaftMessage()
+    try:
+        read.ParseFromString(data)
+    except DecodeError as error:
+        raise CodecError("not a message of a node") from error
+    name = read.WhichOneof("body")
+    if name is None:
+        raise CodecError("a message has no body, or one of another version")
+    if not read.source or not read.target:
+        raise CodecError("a message of a node lacks its source or its target")
+    kind, plain = _PLAIN[name]
+    body = getattr(read, name)
+    fields = {field: getattr(read, field) for field in _HEADER} | {
+        field: getattr(body, field) for field in plain
+    }
+    for field, value in fields.items():
+        if field not in _DRAWN and isinstance(value, int):
+            _check_number(field, value)
+    if kind is Append:
+        fields["entries"] = _entries(body, read.term)
+    elif kind is SnapshotChunk:
+        fields["meta"] = _meta(body.meta, read.term)
+        if body.offset + len(body.data) > body.total:
+            raise CodecError("a piece of a snapshot goes beyond its end")
+    elif kind is VoteRequest:
+        _check_term(body.last_term, read.term)
+    return kind(**fields)
+
+
+def _check_number(field: str, value: int) -> None:
+    if value > MAX_NUMBER:
+        raise CodecError(f"a message of a node has {value} for {field}, more than {MAX_NUMBER}")
+
+
+def _check_term(term: int, of_message: int) -> None:
+    """Check that no entry has a higher term than the message that contains it."""
+    if term > of_message:
+        raise CodecError(f"a message of term {of_message} speaks of an entry of term {term}")
+
+
+def _entries(body: internal_pb2.RaftAppend, of_message: int) -> tuple[Entry, ...]:
+    entries: list[Entry] = []
+    index, term = body.prev_index, body.prev_term
+    _check_number("index", index + len(body.entries))
+    for read in body.entries:
+        index += 1
+        if read.index != index or read.term < term:
+            raise CodecError(
+                f"entry {read.index} of term {read.term} does not follow {index - 1} of term {term}"
+            )
+        term = read.term
+        try:
+            kind = EntryKind(read.kind)
+            if kind is EntryKind.MEMBERS:
+                decode_members(read.data)
+        except MembersError as error:
+            raise CodecError(f"entry {index}: {error}") from error
+        except ValueError as error:
+            raise CodecError(
+                f"entry {index} is of kind {read.kind}, which this version does not know"
+            ) from error
+        entries.append(Entry(index, term, kind, read.data))
+    _check_term(term, of_message)
+    return tuple(entries)
+
+
+def _meta(read: internal_pb2.RaftSnapshotMeta, of_message: int) -> SnapshotMeta:
+    _check_number("index", read.index)
+    _check_term(read.term, of_message)
+    try:
+        members = decode_members(read.members.SerializeToString())
+    except MembersError as error:
+        raise CodecError(f"a snapshot: {error}") from error
+    return SnapshotMeta(read.index, read.term, members)

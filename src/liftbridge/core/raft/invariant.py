@@ -1,0 +1,15 @@
+"""The error for a state that the protocol excludes.
+
+It is an exception and not an assertion, because it must be raised even if Python runs without assertions. A
+node that continued could lose what it has acknowledged.
+"""
+
+from __future__ import annotations
+
+
+class InvariantError(Exception):
+    """The state contradicts the protocol, because of a bug or because a disk or another node returns wrong
+    data.
+
+    The node has to stop. Its stored data has not changed, so it can be restarted.
+    """

@@ -1,0 +1,461 @@
+"""The state of a leader: how much of its log each node has, what is committed, and who becomes a member.
+
+It exists while its node leads, and starts without any knowledge of the other logs. Entries may be sent before
+they are on the leader's disk. The leader counts like any other node: by what it has on disk.
+
+A lost message is discovered through the reply to the next one, because each reply says where the
+follower's log ends.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Protocol, TypeAlias
+
+from liftbridge.core.raft import quorum
+from liftbridge.core.raft.entries import Log
+from liftbridge.core.raft.invariant import InvariantError
+from liftbridge.core.raft.members_codec import encode_members
+from liftbridge.core.raft.messages import (
+    Append,
+    AppendReply,
+    Entry,
+    EntryKind,
+    Members,
+    Message,
+    NodeId,
+    Removed,
+    Snapshot,
+    SnapshotChunk,
+    SnapshotReply,
+    TimeoutNow,
+)
+from liftbridge.core.raft.options import Options
+from liftbridge.core.raft.progress import Mode, Progress
+from liftbridge.core.raft.ready import Refusal
+
+
+class Node(Protocol):
+    """What a leader uses of its node, which is `core.Raft`."""
+
+    node_id: NodeId
+    options: Options
+    log: Log
+    sequence: int
+
+    @property
+    def term(self) -> int: ...
+    @property
+    def snapshot(self) -> Snapshot | None: ...
+    def header(self, node: NodeId) -> tuple[NodeId, NodeId, int, int]: ...
+    def next_sequence(self) -> int: ...
+    def send(self, message: Message) -> None: ...
+    def answer_read(self, context: object, index: int) -> None: ...
+
+
+@dataclass(slots=True)
+class _Read:
+    """A read that waits until a majority has answered a message that was sent after its request."""
+
+    context: object
+    commit: int
+    sequence: int
+    answered: set[NodeId] = field(default_factory=set)
+
+
+class Leadership:
+    """The leader's part of a node.
+
+    Attributes:
+        progress: the known state of each other member, and of recently removed ones.
+        start: index of the first entry of its term.
+        successor: the target of the current leadership transfer, or None.
+        lost: whether a majority has not answered for too long.
+    """
+
+    def __init__(self, core: Node) -> None:
+        self._core = core
+        self._log = core.log
+        self._options = core.options
+        self.start = core.log.last_index + 1
+        self.progress: dict[NodeId, Progress] = {}
+        self.successor: NodeId | None = None
+        self.lost = False
+        self._transfer_ticks = 0
+        self._ticks = 0
+        self._reads: list[_Read] = []
+
+    @property
+    def established(self) -> bool:
+        """Whether an entry of its term is committed."""
+        return self._log.commit >= self.start
+
+    def begin(self) -> None:
+        """Announce the new leader with an empty entry, which also commits entries of earlier terms."""
+        self.append([(EntryKind.EMPTY, b"")])
+
+    def append(self, items: Iterable[tuple[EntryKind, bytes]]) -> None:
+        """Append entries of the current term and send them."""
+        self._log.append(
+            [
+                Entry(index, self._core.term, kind, data)
+                for index, (kind, data) in enumerate(items, self._log.last_index + 1)
+            ]
+        )
+        self._know_members()
+        self._send_all()
+
+    def own_progress(self) -> None:
+        """The leader's own disk has more entries."""
+        self._advance_commit()
+
+    # -- time ------------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Advance the time: send heartbeats, and check whether a majority answers."""
+        self._ticks += 1
+        if self._ticks % self._options.heartbeat_ticks == 0:
+            for node, progress in self.progress.items():
+                self._heartbeat(node, progress)
+        if self._ticks % self._options.election_ticks == 0:
+            active = {node for node, progress in self.progress.items() if progress.active}
+            self.lost = not quorum.decided(self._log.members.voters, active | {self._core.node_id})
+            for progress in self.progress.values():
+                progress.active = False
+        if self.successor is not None:
+            self._transfer_ticks += 1
+            if self._transfer_ticks >= self._options.election_ticks:
+                self.successor = None
+
+    def _heartbeat(self, node: NodeId, progress: Progress) -> None:
+        if progress.mode is Mode.PROBE:
+            if self._log.term_at(progress.next - 1) is None:
+                self._send(node, progress)
+            else:
+                # Without entries, because they would be sent to an unreachable node again and again.
+                self._send_append(node, progress, progress.next - 1, ())
+            return
+        self._tell(node, progress)
+        if progress.mode is Mode.SNAPSHOT and progress.idle_heartbeats():
+            progress.waiting = False
+            self._send(node, progress)
+
+    def _proven(self, progress: Progress) -> int:
+        """Return an index in memory up to which the follower's log is known to match; 0 always does."""
+        return progress.match if self._log.term_at(progress.match) is not None else 0
+
+    # -- sending ---------------------------------------------------------------------------------------
+
+    def _send_all(self) -> None:
+        for node, progress in self.progress.items():
+            self._send(node, progress)
+
+    def _send(self, node: NodeId, progress: Progress) -> None:
+        """Send missing entries to a follower, as far as its mode and the limits allow."""
+        log, options = self._log, self._options
+        if progress.mode is not Mode.SNAPSHOT and log.term_at(progress.next - 1) is None:
+            assert self._core.snapshot is not None, "entries are gone that no snapshot covers"
+            progress.send_snapshot(self._core.sequence + 1, self._core.snapshot)
+        if progress.mode is Mode.SNAPSHOT:
+            self._send_chunk(node, progress)
+            return
+        if progress.mode is Mode.PROBE:
+            if not progress.waiting:
+                progress.waiting = True
+                entries = log.batch_after(
+                    progress.next - 1, options.max_append_entries, options.max_append_bytes
+                )
+                self._send_append(node, progress, progress.next - 1, entries)
+            return
+        while progress.next <= log.last_index and self._has_room(progress):
+            prev = progress.next - 1
+            entries = log.batch_after(prev, options.max_append_entries, options.max_append_bytes)
+            size = sum(len(entry.data) for entry in entries)
+            progress.sent(self._send_append(node, progress, prev, entries), prev + len(entries), size)
+
+    def _has_room(self, progress: Progress) -> bool:
+        few = len(progress.in_flight) < self._options.max_in_flight
+        return few and progress.in_flight_bytes < self._options.max_in_flight_bytes
+
+    def _tell(self, node: NodeId, progress: Progress) -> None:
+        """Send a heartbeat with the commit index, limited to entries that the follower is known to have."""
+        self._send_append(node, progress, self._proven(progress), ())
+
+    def _send_append(self, node: NodeId, progress: Progress, prev: int, entries: tuple[Entry, ...]) -> int:
+        prev_term = self._log.term_at(prev) if prev else 0
+        assert prev_term is not None
+        sequence = self._core.next_sequence()
+        progress.commit_sent = min(self._log.commit, prev + len(entries))
+        self._core.send(
+            Append(
+                *self._core.header(node),
+                sequence=sequence,
+                prev_index=prev,
+                prev_term=prev_term,
+                entries=entries,
+                commit=self._log.commit,
+            )
+        )
+        return sequence
+
+    def _send_chunk(self, node: NodeId, progress: Progress) -> None:
+        if progress.waiting:
+            return
+        assert progress.snapshot is not None
+        state = progress.snapshot.state
+        progress.waiting = True
+        progress.chunk = self._core.next_sequence()
+        self._core.send(
+            SnapshotChunk(
+                *self._core.header(node),
+                sequence=progress.chunk,
+                meta=progress.snapshot.meta,
+                offset=progress.offset,
+                total=len(state),
+                checksum=zlib.crc32(state),
+                data=state[progress.offset : progress.offset + self._options.chunk_bytes],
+            )
+        )
+
+    def tell_commit(self) -> None:
+        """Send the commit index to followers without waiting for the next entries."""
+        for node, progress in self.progress.items():
+            known = min(self._log.commit, progress.match)
+            if progress.mode is Mode.REPLICATE and progress.commit_sent < known:
+                self._tell(node, progress)
+
+    def leave(self) -> None:
+        """Send the commit index before this node steps down. One follower may campaign at once."""
+        self.tell_commit()
+        for node in sorted(self._log.members.voters & self.progress.keys()):
+            if self.progress[node].match == self._log.last_index:
+                self._core.send(TimeoutNow(*self._core.header(node)))
+                return
+
+    # -- answers ---------------------------------------------------------------------------------------
+
+    def on_reply(self, reply: AppendReply | SnapshotReply) -> None:
+        """Handle an answer of a follower to this run of the node in the current term."""
+        progress = self.progress.get(reply.source)
+        if progress is None:
+            self.tell_if_removed(reply.source)
+            return
+        progress.active = progress.responsive = True
+        progress.answered = self._ticks
+        self._answer_reads(reply)
+        if isinstance(reply, SnapshotReply):
+            self._on_chunk_reply(progress, reply)
+        elif reply.accepted:
+            self._on_accepted(progress, reply)
+        else:
+            self._on_refused(progress, reply)
+        self._send(reply.source, progress)
+        self._maybe_transfer()
+
+    def _on_accepted(self, progress: Progress, reply: AppendReply) -> None:
+        advanced = self._matched(progress, reply.source, reply.match)
+        if reply.sequence >= progress.since:
+            found = progress.mode is Mode.PROBE
+            if found or progress.is_missing(reply.sequence, reply.last_index):
+                progress.replicate(self._core.sequence + 1)
+            elif progress.is_unanswered(reply.sequence):
+                self._ask_again(reply.source, progress)
+        if advanced:
+            self._advance_commit()
+            if not progress.in_flight and progress.commit_sent < min(self._log.commit, progress.match):
+                self._tell(reply.source, progress)  # no later message has the commit index
+
+    def _matched(self, progress: Progress, node: NodeId, index: int) -> bool:
+        if index > self._log.last_index:
+            raise InvariantError(f"{node} has entry {index} of a log that ends at {self._log.last_index}")
+        advanced = progress.matched(index)
+        if advanced:
+            progress.known = self._core.sequence
+        return advanced
+
+    def _ask_again(self, node: NodeId, progress: Progress) -> None:
+        """The follower has stored entries, but its answer was lost. Ask again."""
+        last = progress.in_flight[0][1]
+        if self._log.term_at(last) is None:
+            progress.replicate(self._core.sequence + 1)  # sends a snapshot
+        else:
+            self._send_append(node, progress, last, ())
+
+    def _on_refused(self, progress: Progress, reply: AppendReply) -> None:
+        if reply.prev_index <= progress.match and reply.sequence > progress.known:
+            # It has refused what it was known to have: an earlier copy has replaced its journal.
+            progress.lost(self._core.sequence + 1, self._place(reply) + 1)
+            return
+        outdated = reply.sequence < progress.since or reply.prev_index <= progress.match
+        if outdated or progress.mode is Mode.SNAPSHOT:
+            return
+        if progress.mode is Mode.PROBE and reply.prev_index != progress.next - 1:
+            return
+        progress.probe(self._core.sequence + 1, self._place(reply) + 1)
+
+    def _place(self, reply: AppendReply) -> int:
+        """Return the greatest index below the refused one at which the logs may match."""
+        place = self._log.last_at_most(reply.hint_term, min(reply.last_index, reply.prev_index - 1))
+        if self._log.term_at(place) != reply.hint_term:
+            # At this index, the follower has a term that this log does not have there.
+            place = min(place, max(reply.hint_index - 1, 0))
+        # Never above the refused index. If only the base is left, the follower needs a snapshot.
+        return min(place, reply.prev_index - 1, reply.last_index)
+
+    def _on_chunk_reply(self, progress: Progress, reply: SnapshotReply) -> None:
+        if progress.snapshot is not None and reply.sequence == progress.chunk:
+            progress.waiting = False
+            progress.offset = min(reply.received, len(progress.snapshot.state))
+        if not reply.installed:
+            return
+        advanced = self._matched(progress, reply.source, reply.index)
+        if progress.snapshot is not None and progress.snapshot.meta.index <= progress.match:
+            progress.replicate(self._core.sequence + 1)
+        if advanced:
+            self._advance_commit()
+
+    def _advance_commit(self) -> None:
+        """Commit the entries that a majority has on disk, if the last one is of the current term."""
+        match = {node: progress.match for node, progress in self.progress.items()}
+        match[self._core.node_id] = self._log.persisted
+        index = quorum.committed_index(self._log.members.voters, match)
+        if index > self._log.commit and self._log.term_at(index) == self._core.term:
+            self._log.commit = index
+            self.tell_commit()
+            self._forget_removed()
+
+    # -- members ---------------------------------------------------------------------------------------
+
+    def change_members(self, change: Change) -> int | Refusal:
+        """Append an entry with changed members. Returns its index, or the reason for a refusal."""
+        if not self.established:
+            return Refusal.TOO_EARLY
+        if self._log.members_index > self._log.commit:
+            return Refusal.CHANGING
+        changed = change(self)
+        if isinstance(changed, Refusal):
+            return changed
+        assert quorum.overlap(self._log.members, changed)
+        if changed.voters != self._log.members.voters and not quorum.decided(changed.voters, self._answering):
+            return Refusal.TOO_FEW
+        self.append([(EntryKind.MEMBERS, encode_members(changed))])
+        return self._log.last_index
+
+    @property
+    def _answering(self) -> set[NodeId]:
+        """The members that have answered within an election timeout, and this node."""
+        since = self._ticks - self._options.election_ticks
+        return {self._core.node_id} | {
+            node
+            for node, progress in self.progress.items()
+            if progress.answered is not None and progress.answered >= since
+        }
+
+    def with_learner(self, node: NodeId) -> Members | Refusal:
+        members = self._log.members
+        if node in members.all:
+            return Refusal.SAME
+        return Members(members.voters, members.learners | {node})
+
+    def with_voter(self, node: NodeId) -> Members | Refusal:
+        """Return the members with a learner made a voter."""
+        members = self._log.members
+        if node in members.voters:
+            return Refusal.SAME
+        if node not in members.learners:
+            return Refusal.UNKNOWN
+        if self.progress[node].match + self._options.promotion_lag < self._log.last_index:
+            return Refusal.BEHIND
+        return Members(members.voters | {node}, members.learners - {node})
+
+    def demoted(self, node: NodeId) -> Members | Refusal:
+        """Return the members with a voter made a learner."""
+        members = self._log.members
+        if node not in members.voters:
+            return Refusal.SAME
+        if len(members.voters) == 1:
+            return Refusal.LAST_VOTER
+        return Members(members.voters - {node}, members.learners | {node})
+
+    def without(self, node: NodeId) -> Members | Refusal:
+        """Return the members without one of them."""
+        members = self._log.members
+        if node not in members.all:
+            return Refusal.SAME
+        if members.voters == {node}:
+            return Refusal.LAST_VOTER
+        return Members(members.voters - {node}, members.learners - {node})
+
+    def _know_members(self) -> None:
+        for node in sorted(self._log.members.all - {self._core.node_id}):
+            if node not in self.progress:
+                self.progress[node] = Progress(next=self._log.last_index)
+
+    def _forget_removed(self) -> None:
+        """Notify removed members after their removal is committed."""
+        if self._log.members_index > self._log.commit:
+            return
+        for node in [node for node in self.progress if node not in self._log.members.all]:
+            del self.progress[node]
+            self.tell_if_removed(node)
+
+    def tell_if_removed(self, node: NodeId) -> None:
+        """Notify a node that it is not a member, if its removal is committed; it may still campaign."""
+        committed = self._log.members_index <= self._log.commit and self.established
+        if committed and node not in self._log.members.all:
+            self._core.send(Removed(*self._core.header(node), index=self._log.members_index))
+
+    # -- transfer and reads ----------------------------------------------------------------------------
+
+    def transfer(self, node: NodeId) -> bool:
+        """Transfer the leadership to a voter as soon as it is up to date. Returns whether the transfer has
+        begun."""
+        if node == self._core.node_id or node not in self._log.members.voters or not self.established:
+            return False
+        self.successor, self._transfer_ticks = node, 0
+        self._maybe_transfer()
+        return True
+
+    def _maybe_transfer(self) -> None:
+        node = self.successor
+        if node is not None and node in self.progress and self.progress[node].match == self._log.last_index:
+            self._core.send(TimeoutNow(*self._core.header(node)))
+
+    def read(self, context: object) -> bool:
+        """Answer a read after a majority has answered a message that is sent from now on. Returns whether
+        this is possible."""
+        if not self.established:
+            return False
+        if len(self._reads) >= self._options.max_reads:
+            return False
+        self._reads.append(_Read(context, self._log.commit, self._core.sequence + 1))
+        for node, progress in self.progress.items():
+            self._tell(node, progress)
+        self._finish_reads()
+        return True
+
+    @property
+    def reads(self) -> list[object]:
+        """The contexts of the waiting reads."""
+        return [read.context for read in self._reads]
+
+    def _answer_reads(self, reply: AppendReply | SnapshotReply) -> None:
+        for read in self._reads:
+            if reply.sequence >= read.sequence:
+                read.answered.add(reply.source)
+        if self._reads:
+            self._finish_reads()
+
+    def _finish_reads(self) -> None:
+        waiting = []
+        for read in self._reads:
+            if quorum.decided(self._log.members.voters, read.answered | {self._core.node_id}):
+                self._core.answer_read(read.context, read.commit)
+            else:
+                waiting.append(read)
+        self._reads = waiting
+
+
+Change: TypeAlias = Callable[[Leadership], "Members | Refusal"]

@@ -1,0 +1,32 @@
+"""Encodes the members in entries and snapshots: a protobuf message (`proto/internal.proto`)."""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+
+from liftbridge.core.raft.messages import Members
+from liftbridge.proto import internal_pb2
+
+
+class MembersError(ValueError):
+    """Bytes that are not valid members."""
+
+
+def encode_members(members: Members) -> bytes:
+    """Encode members. Equal members have equal encodings."""
+    return internal_pb2.RaftMembers(
+        voters=sorted(members.voters), learners=sorted(members.learners)
+    ).SerializeToString(deterministic=True)
+
+
+def decode_members(data: bytes) -> Members:
+    """Decode members. Raises MembersError."""
+    message = internal_pb2.RaftMembers()
+    try:
+        message.ParseFromString(data)
+    except DecodeError as error:
+        raise MembersError("the members of the cluster cannot be decoded") from error
+    voters, learners = frozenset(message.voters), frozenset(message.learners)
+    if voters & learners or 0 in voters | learners:
+        raise MembersError("the members of the cluster contradict each other")
+    return Members(voters, learners)

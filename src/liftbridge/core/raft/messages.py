@@ -1,0 +1,180 @@
+"""The messages between nodes, and the state that nodes store. Values without behaviour.
+
+Each message has the term, the id and the incarnation of its sender. The incarnation is a random number that
+each start of a process draws. A reply names the incarnation and the sequence number of the message that it
+answers. So messages may be lost, delayed, duplicated or reordered: the receiver knows which message a reply
+belongs to, and whether it still matters.
+
+There is no separate heartbeat. A leader sends an `Append` without entries, at a position that the follower is
+known to have. So a follower adopts a commit index only from a message that proves what it has.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import TypeAlias
+
+NodeId: TypeAlias = int
+"""A random number from 1 to 2**64 - 1, drawn when the storage is created. A wiped disk gets a new id."""
+
+
+class EntryKind(IntEnum):
+    EMPTY = 1
+    """The first entry of each leader. It commits the entries of earlier terms."""
+    COMMAND = 2
+    """A command for the state machine."""
+    MEMBERS = 3
+    """The members from this entry on; the data is encoded `Members`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    index: int
+    term: int
+    kind: EntryKind
+    data: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class HardState:
+    """The term and this node's vote in it. They must be on disk before any message depends on them."""
+
+    term: int = 0
+    vote: NodeId | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Members:
+    """The members of the cluster. Learners receive the log but do not vote."""
+
+    voters: frozenset[NodeId] = frozenset()
+    learners: frozenset[NodeId] = frozenset()
+
+    def __post_init__(self) -> None:
+        assert not self.voters & self.learners, self
+
+    @property
+    def all(self) -> frozenset[NodeId]:
+        """All voters and learners."""
+        return self.voters | self.learners
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotMeta:
+    """The last entry that a snapshot covers, and the members at that time."""
+
+    index: int
+    term: int
+    members: Members
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The complete state of the state machine after an entry."""
+
+    meta: SnapshotMeta
+    state: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """The common fields of all messages."""
+
+    source: NodeId
+    target: NodeId
+    term: int
+    incarnation: int
+
+
+@dataclass(frozen=True, slots=True)
+class VoteRequest(Message):
+    """A request for a vote. With `pre`, it asks how the node would vote in the next term.
+
+    `last_index` and `last_term` are those of the candidate's newest entry. `ballot` counts its elections.
+    `forced`: a leadership transfer, so nodes must not refuse because they have a leader.
+    """
+
+    pre: bool
+    last_index: int
+    last_term: int
+    ballot: int
+    forced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class VoteReply(Message):
+    """The answer to the `VoteRequest` of an incarnation with this ballot."""
+
+    pre: bool
+    granted: bool
+    to_incarnation: int
+    ballot: int
+
+
+@dataclass(frozen=True, slots=True)
+class Append(Message):
+    """Entries that follow the one at `prev_index`, which must have `prev_term`. `commit` is the leader's
+    commit index."""
+
+    sequence: int
+    prev_index: int
+    prev_term: int
+    entries: tuple[Entry, ...]
+    commit: int
+
+
+@dataclass(frozen=True, slots=True)
+class AppendReply(Message):
+    """The answer to an `Append` of this incarnation and sequence.
+
+    `accepted`: the follower has the leader's log up to `match` on disk. Otherwise its entry at `prev_index`
+        is missing or has the term `hint_term`, which starts at `hint_index`. `last_index` is that of its
+        newest entry, on disk or not.
+    """
+
+    to_incarnation: int
+    sequence: int
+    accepted: bool
+    match: int
+    prev_index: int
+    hint_index: int
+    hint_term: int
+    last_index: int
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotChunk(Message):
+    """A part of a snapshot, starting at `offset`. `checksum` is the CRC-32 of all `total` bytes."""
+
+    sequence: int
+    meta: SnapshotMeta
+    offset: int
+    total: int
+    checksum: int
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotReply(Message):
+    """The answer to a `SnapshotChunk`: the number of received bytes of the snapshot of `index`. With
+    `installed`, the snapshot is not needed, or no longer: the follower has the leader's log up to `index` on
+    disk."""
+
+    to_incarnation: int
+    sequence: int
+    index: int
+    received: int
+    installed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TimeoutNow(Message):
+    """The leader asks its successor to start an election at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Removed(Message):
+    """The leader reports that the committed entry at `index` has removed the target."""
+
+    index: int

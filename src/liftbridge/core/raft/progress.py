@@ -1,0 +1,127 @@
+"""What a leader knows about the log of another node.
+
+- PROBE: the leader looks for the last entry that both logs have, with one message at a time.
+- REPLICATE: it sends messages without waiting for replies, up to a limit.
+- SNAPSHOT: it no longer has the entry that the follower needs, and sends a snapshot in chunks.
+
+Invariants: `match` comes only from replies of the same term, and `next` is greater. `match` decreases only if
+the follower's disk has lost entries. A rejection of a message that was sent before the present state began
+changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from enum import Enum
+
+from liftbridge.core.raft.messages import Snapshot
+
+
+class Mode(Enum):
+    """The way in which entries are sent."""
+
+    PROBE = "probe"
+    REPLICATE = "replicate"
+    SNAPSHOT = "snapshot"
+
+
+@dataclass(slots=True)
+class Progress:
+    """The state of a follower, as the leader knows it.
+
+    Attributes:
+        next: index of the next entry to send.
+        match: the follower has the leader's log up to this index on disk.
+        known: sequence number of the last message that was sent before `match` was known.
+        mode: the way in which entries are sent.
+        since: sequence number of the first message in this mode.
+        active: whether it has answered since the last quorum check.
+        answered: the leader's tick at its last answer; None before the first.
+        waiting: whether a probe or a part of a snapshot is unanswered. A probe is repeated without entries at
+            the next heartbeat, a part of a snapshot after two heartbeats.
+        commit_sent: the highest commit index that was sent to it.
+        in_flight: sequence number, last index and size of each unanswered message with entries.
+        in_flight_bytes: the sum of these sizes.
+        snapshot: the snapshot that is being sent.
+        offset: number of its bytes that have arrived.
+        chunk: sequence number of the last part.
+        responsive: whether it has answered since the last heartbeat.
+    """
+
+    next: int
+    match: int = 0
+    known: int = 0
+    mode: Mode = Mode.PROBE
+    since: int = 0
+    active: bool = True
+    answered: int | None = None
+    waiting: bool = False
+    commit_sent: int = 0
+    in_flight: deque[tuple[int, int, int]] = field(default_factory=deque)
+    in_flight_bytes: int = 0
+    snapshot: Snapshot | None = None
+    offset: int = 0
+    chunk: int = 0
+    responsive: bool = False
+    _chunk_at_heartbeat: int = 0
+
+    def probe(self, sequence: int, following: int) -> None:
+        """Search for the matching index, from `following` on. `sequence` is that of the next message."""
+        self._enter(Mode.PROBE, sequence)
+        self.next = max(following, self.match + 1)
+
+    def lost(self, sequence: int, following: int) -> None:
+        """The follower's disk has lost entries: probe from `following` on, whatever was known."""
+        self.match = 0
+        self.probe(sequence, following)
+
+    def replicate(self, sequence: int) -> None:
+        """Send continuously from the entry after `match` on, as if every message arrived."""
+        self._enter(Mode.REPLICATE, sequence)
+        self.next = self.match + 1
+
+    def send_snapshot(self, sequence: int, snapshot: Snapshot) -> None:
+        self._enter(Mode.SNAPSHOT, sequence)
+        self.snapshot = snapshot
+
+    def sent(self, sequence: int, last: int, size: int) -> None:
+        """A message with `size` bytes of entries up to `last` was sent."""
+        self.next = last + 1
+        self.in_flight.append((sequence, last, size))
+        self.in_flight_bytes += size
+
+    def matched(self, index: int) -> bool:
+        """The follower has everything up to `index`. Returns whether this is new."""
+        while self.in_flight and self.in_flight[0][1] <= index:
+            self.in_flight_bytes -= self.in_flight.popleft()[2]
+        if index <= self.match:
+            return False
+        self.match = index
+        self.next = max(self.next, index + 1)
+        return True
+
+    def is_missing(self, sequence: int, last_index: int) -> bool:
+        """Whether a message with entries was lost: a later one is answered, and the log ends before it."""
+        return bool(self.in_flight) and self.in_flight[0][0] < sequence and last_index < self.in_flight[0][1]
+
+    def is_unanswered(self, sequence: int) -> bool:
+        """Whether a message with entries is unanswered although a later one was answered."""
+        return bool(self.in_flight) and self.in_flight[0][0] < sequence
+
+    def idle_heartbeats(self) -> bool:
+        """Check at a heartbeat whether a part of a snapshot was lost: it was unanswered at the previous
+        heartbeat, too.
+
+        Only for responsive followers. Otherwise it would be repeated for an unreachable one again and again.
+        """
+        idle = self.waiting and self._chunk_at_heartbeat == self.chunk and self.responsive
+        self._chunk_at_heartbeat, self.responsive = self.chunk, False
+        return idle
+
+    def _enter(self, mode: Mode, sequence: int) -> None:
+        self.mode, self.since = mode, sequence
+        self.waiting = False
+        self.in_flight.clear()
+        self.in_flight_bytes = 0
+        self.snapshot, self.offset = None, 0

@@ -1,0 +1,90 @@
+"""What the Raft core (`core.py`) asks its caller to store and send, and the stored state it starts from."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from liftbridge.core.raft.messages import Entry, HardState, Message, Snapshot
+
+
+class Role(Enum):
+    """The role of a node in its term."""
+
+    FOLLOWER = "follower"
+    PRE_CANDIDATE = "pre-candidate"
+    CANDIDATE = "candidate"
+    LEADER = "leader"
+
+
+class Refusal(Enum):
+    """The reason why a change of the members is refused."""
+
+    NOT_LEADER = "this node does not lead"
+    TOO_EARLY = "the leader has not committed an entry of its own term yet"
+    CHANGING = "another change of the members is under way"
+    SAME = "the members are so already"
+    UNKNOWN = "there is no such learner"
+    BEHIND = "the learner is too far behind to become a voter"
+    TOO_FEW = "too few of the new voters answer, so nothing could be committed"
+    LAST_VOTER = "the last voter cannot be removed"
+
+
+_NEW = HardState()
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """The stored state at a start: term and vote, a snapshot, and the entries after it."""
+
+    hard_state: HardState = _NEW
+    snapshot: Snapshot | None = None
+    entries: Sequence[Entry] = ()
+
+
+@dataclass(slots=True)
+class PendingWrite:
+    """A write that a `Ready` has requested and that is not confirmed yet.
+
+    `last`: after the confirmation, the entries up to this index are on disk in their current form. A
+        truncation lowers it, because the disk has earlier entries only until the truncation is written.
+    """
+
+    token: int
+    hard: HardState
+    last: int
+    snapshot: Snapshot | None
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """The next actions, in this order.
+
+    Attributes:
+        messages: send at once.
+        snapshot: install it in the storage as the start of the log. Later entries stay if the log contains
+            its last entry.
+        hard_state: store it; None if unchanged.
+        entries: store them, and remove existing entries from the first one's index on.
+        token: pass it to `persisted`, in order, after snapshot, hard state and entries are on disk.
+        later: messages to send after that.
+        committed: apply them in order; they are on disk.
+        reads: contexts of `read_index`, with the index that must be applied before the read.
+        unanswered: contexts of `read_index` that will get no answer, because this node has stopped leading.
+    """
+
+    token: int
+    messages: Sequence[Message]
+    snapshot: Snapshot | None
+    hard_state: HardState | None
+    entries: Sequence[Entry]
+    later: Sequence[Message]
+    committed: Sequence[Entry]
+    reads: Sequence[tuple[object, int]]
+    unanswered: Sequence[object] = ()
+
+    @property
+    def stores(self) -> bool:
+        """Whether there is anything to store."""
+        return self.snapshot is not None or self.hard_state is not None or bool(self.entries)

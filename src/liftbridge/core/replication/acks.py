@@ -1,0 +1,75 @@
+"""Decides which acks may be sent.
+
+| policy | the ack is sent |
+|---|---|
+| LEADER | when the leader has written it, or synced it if the stream demands that; within the lease |
+| | or when it is committed |
+| ALL | when it is committed; within the lease if the stream allows unclean elections |
+
+A leader that is the only in-sync replica commits alone. Normally no other replica can be elected then,
+however long the leader is disconnected. With unclean elections one can, and everything that the old leader
+committed meanwhile would be lost. That is why ALL also needs the lease there.
+
+Invariants:
+- A limit never decreases, so an ack that was allowed stays allowed.
+- After the leader has stepped down, nothing more is allowed, whatever it learns.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class AckLimits:
+    """The offsets up to which acks may be sent, by ack policy; -1 for none."""
+
+    leader: int = -1
+    all: int = -1
+
+
+class AckGate:
+    """The ack limits in one leader epoch.
+
+    Arguments:
+        durable: whether only synced messages count.
+        unclean: whether an unclean election may replace this leader.
+    """
+
+    def __init__(self, durable: bool, unclean: bool) -> None:
+        self._durable = durable
+        self._unclean = unclean
+        self._limits = AckLimits()
+        self._closed = False
+
+    def require(self, *, durable: bool) -> None:
+        """Change whether only what is on disk counts."""
+        self._durable = durable
+
+    def limits(
+        self, written: int, synced: int, high_watermark: int, *, leased: bool, confirmed: bool
+    ) -> AckLimits:
+        """Return the current limits.
+
+        Arguments:
+            written, synced: the offsets after the records that the leader has written and synced.
+            high_watermark: the last committed offset.
+            leased: whether the lease is valid, confirmed by the controller or by all possible successors.
+            confirmed: whether the controller has confirmed it.
+        """
+        limits = self._limits
+        if self._closed:
+            return limits
+        leader, committed = limits.leader, limits.all
+        if high_watermark > committed and (confirmed or not self._unclean):
+            committed = high_watermark
+        own = (synced if self._durable else written) - 1
+        if leased and own > leader:
+            leader = own
+        self._limits = limits = AckLimits(max(committed, leader), committed)
+        return limits
+
+    def close(self) -> None:
+        """The leader steps down: from now on, the limits are -1."""
+        self._closed = True
+        self._limits = AckLimits()

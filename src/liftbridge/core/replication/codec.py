@@ -1,0 +1,641 @@
+"""Encodes the messages between leaders and followers, for a link between their brokers.
+
+A link is a connection that keeps the order of bytes. It carries many partitions. Each is declared once, and
+has a short number (an alias) from then on. Within a session, only changes are sent. Both ends keep the same
+state of each partition: the last values. So everything that was encoded must be sent, in that order. When a
+link is lost, both ends start again with new codecs.
+
+A message is a sequence of records. Each starts with a byte for its kind, followed by fields of fixed size,
+little endian. Batches are not part of a message: a `Data` record says how many bytes follow the message, and
+both ends pass these on unchanged.
+
+`Data.sent` and `FetchPosition.leader_time` are the same for all partitions of a link, and must be sent even
+if nothing happens. So they are records of their own. The leader sends its clock, and the follower returns it
+after everything that it has to report. This proves for each declared partition that its follower has followed
+this leader at that time or later (`Leader.followed`).
+
+Invariants:
+- A link never reuses an alias. So a delayed message for a forgotten partition is recognised and dropped.
+- Bytes that no codec of this version writes raise `CodecError`. The link must then end, because nothing after
+  them can be trusted.
+"""
+
+from __future__ import annotations
+
+import struct
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.replication.messages import (
+    Accepted,
+    Answer,
+    Batch,
+    BeginAt,
+    Data,
+    Diverging,
+    Fence,
+    Fenced,
+    FetchPosition,
+    ToFollower,
+)
+
+MAX_ALIASES = 1 << 20
+"""Maximum number of partitions on one link."""
+MAX_BATCHES = (1 << 16) - 1
+"""Maximum number of batches in one `Data`."""
+MAX_NUMBER = (1 << 63) - 1
+"""Maximum of offsets, epochs and sessions."""
+
+# Records that followers send.
+_DECLARE = struct.Struct("<BI16sI")
+_BEGIN = struct.Struct("<BI7Q")
+_POSITION = struct.Struct("<BIB")
+_FORGET = struct.Struct("<BI")
+_GRANT = struct.Struct("<BQ")
+_CLOCK = struct.Struct("<Bd")  # leaders use it, too
+# Records that leaders send.
+_ACCEPTED = struct.Struct("<BIQQq")
+_DIVERGING = struct.Struct("<BIQQqQ")
+_BEGIN_AT = struct.Struct("<BIQQQ")
+_FENCED = struct.Struct("<BIQQB")
+_DATA = struct.Struct("<BIBH")
+_SESSION = struct.Struct("<QQqQ")
+_SIGNED = struct.Struct("<q")
+_UNSIGNED = struct.Struct("<Q")
+_BATCH = struct.Struct("<BII")
+# The usual records as a whole: one batch that follows the last, without and with a new high watermark; a
+# position with one or two new offsets.
+_NEXT_BATCH = struct.Struct("<BIBHBII")
+_NEXT_BATCH_COMMITS = struct.Struct("<BIBHqBII")
+_ONE_OFFSET = struct.Struct("<BIBQ")
+_TWO_OFFSETS = struct.Struct("<BIBQQ")
+
+_DECLARES, _BEGINS, _MOVES, _FORGETS, _GRANTS, _RETURNS_CLOCK = 1, 2, 3, 4, 5, 6
+_ACCEPTS, _DIVERGES, _BEGINS_AT, _FENCES, _HAS_DATA, _SENDS_CLOCK = 1, 2, 3, 4, 5, 6
+
+# Flags of a position record: which fields have changed, in this order.
+_NEXT, _LAST_EPOCH, _SYNCED, _LOG_START = 1, 2, 4, 8
+_CHANGED = [struct.Struct(f"<{flags.bit_count()}Q") for flags in range(16)]
+# Flags of a `Data` record.
+_NEW_SESSION, _NEW_HIGH_WATERMARK, _NEW_START = 1, 2, 4
+# Flags of a batch description.
+_FIRST, _EPOCH, _WIDE = 1, 2, 4
+_UINT32 = (1 << 32) - 1
+
+_FENCE_NUMBERS = {
+    Fence.OLD_LEADER_EPOCH: 1,
+    Fence.UNKNOWN_LEADER_EPOCH: 2,
+    Fence.NOT_A_REPLICA: 3,
+    Fence.OLD_BROKER_EPOCH: 4,
+    Fence.OLD_SESSION: 5,
+    Fence.NOT_LEADING: 6,
+}
+_FENCES_BY_NUMBER = {number: fence for fence, number in _FENCE_NUMBERS.items()}
+
+
+class CodecError(ValueError):
+    """Bytes that no broker of this version sends on a link."""
+
+
+def _checked(number: int, what: str) -> int:
+    if number > MAX_NUMBER:
+        raise CodecError(f"{number} is not a valid {what}: larger than {MAX_NUMBER}")
+    return number
+
+
+@dataclass(slots=True)
+class _Said:
+    """The last values that were sent for the data of a partition. Both ends keep them."""
+
+    leader_epoch: int
+    session: int
+    high_watermark: int
+    log_start: int
+    next_offset: int = -1  # below 0: no batch was described in this session
+    epoch: int = -1
+
+
+@dataclass(slots=True)
+class FollowerUpdate:
+    """The content of a message from a follower.
+
+    Attributes:
+        fetches: the newest fetch position of each partition.
+        granted: bytes of credit.
+        forgotten: partitions that it no longer follows on this link.
+        clock: the newest leader clock that it has received; None if the message does not contain it.
+    """
+
+    fetches: dict[PartitionKey, FetchPosition] = field(default_factory=dict)
+    granted: int = 0
+    forgotten: list[PartitionKey] = field(default_factory=list)
+    clock: float | None = None
+
+
+@dataclass(slots=True)
+class LeaderUpdate:
+    """The content of a message from a leader.
+
+    Attributes:
+        messages: by partition, in order, without those for forgotten partitions.
+        payload: number of bytes of batches after the message.
+        payload_for: index in `messages` of the `Data` to which they belong; None to drop them.
+        clock: the leader's clock; None if the message does not contain it.
+    """
+
+    messages: list[tuple[PartitionKey, ToFollower]] = field(default_factory=list)
+    payload: int = 0
+    payload_for: int | None = None
+    clock: float | None = None
+
+
+class FollowerCodec:
+    """The follower's end of a link.
+
+    Arguments:
+        broker: the follower's broker, which all fetch positions name.
+    """
+
+    def __init__(self, broker: str) -> None:
+        self._broker = broker
+        self._next_alias = 0
+        self._aliases: dict[PartitionKey, int] = {}
+        self._keys: dict[int, PartitionKey] = {}
+        self._stated: dict[int, FetchPosition] = {}
+        self._said: dict[int, _Said] = {}
+
+    def knows(self, key: PartitionKey) -> bool:
+        """Whether the partition was declared and not forgotten."""
+        return key in self._aliases
+
+    def fetch(self, key: PartitionKey, fetch: FetchPosition) -> bytes:
+        """Encode a fetch position. Declares a partition that is new on this link."""
+        assert fetch.broker == self._broker, fetch
+        alias = self._aliases.get(key)
+        declared = b""
+        if alias is None:
+            assert len(self._aliases) < MAX_ALIASES, "more partitions than a link may carry"
+            alias = self._next_alias
+            self._next_alias += 1
+            self._aliases[key] = alias
+            self._keys[alias] = key
+            declared = _DECLARE.pack(_DECLARES, alias, key[0].bytes, key[1])
+        before = self._stated.get(alias)
+        self._stated[alias] = fetch
+        if (
+            before is None
+            or fetch.session != before.session
+            or fetch.leader_epoch != before.leader_epoch
+            or fetch.broker_epoch != before.broker_epoch
+        ):
+            return declared + _BEGIN.pack(
+                _BEGINS,
+                alias,
+                fetch.broker_epoch,
+                fetch.leader_epoch,
+                fetch.session,
+                fetch.next_offset,
+                fetch.last_epoch,
+                fetch.synced_offset,
+                fetch.log_start,
+            )
+        if fetch.last_epoch == before.last_epoch and fetch.log_start == before.log_start:
+            next_offset, synced_offset = fetch.next_offset, fetch.synced_offset
+            if next_offset != before.next_offset:
+                if synced_offset == before.synced_offset:
+                    return _ONE_OFFSET.pack(_MOVES, alias, _NEXT, next_offset)
+                return _TWO_OFFSETS.pack(_MOVES, alias, _NEXT | _SYNCED, next_offset, synced_offset)
+        return _moved(alias, before, fetch)
+
+    def forget(self, key: PartitionKey) -> bytes:
+        """Encode that the partition is no longer followed here. Returns nothing if it was not declared."""
+        alias = self._aliases.pop(key, None)
+        if alias is None:
+            return b""
+        del self._keys[alias]
+        self._stated.pop(alias, None)
+        self._said.pop(alias, None)
+        return _FORGET.pack(_FORGETS, alias)
+
+    def grant(self, size: int) -> bytes:
+        """Encode a number of bytes of credit."""
+        return _GRANT.pack(_GRANTS, size)
+
+    def return_clock(self, clock: float) -> bytes:
+        """Encode the last clock received from the leader. Must follow all known changes of partitions."""
+        return _CLOCK.pack(_RETURNS_CLOCK, clock)
+
+    def decode(self, message: bytes) -> LeaderUpdate:
+        """Decode a message of the leader. Raises CodecError."""
+        update = LeaderUpdate()
+        position, size = 0, len(message)
+        try:
+            while position < size:
+                if update.payload:
+                    raise CodecError("a description of data is not the last of its message")
+                decode = _OF_LEADER.get(message[position])
+                if decode is None:
+                    raise CodecError(f"a leader sends a record of unknown kind {message[position]}")
+                position = decode(self, message, position, update)
+        except struct.error:
+            raise CodecError("a message of a leader is incomplete") from None
+        return update
+
+    def decode_batch(self, message: bytes, size: int) -> tuple[PartitionKey, Data] | None:
+        """Decode the usual message in one step: it describes one batch of `size` bytes that follows the last.
+        Returns None, without any effect, for all others. They are for `decode`."""
+        if len(message) == _NEXT_BATCH_COMMITS.size:
+            kind, alias, flags, count, committed, more, length, span = _NEXT_BATCH_COMMITS.unpack(message)
+            if flags != _NEW_HIGH_WATERMARK or committed < -1:
+                return None
+        elif len(message) == _NEXT_BATCH.size:
+            kind, alias, flags, count, more, length, span = _NEXT_BATCH.unpack(message)
+            if flags:
+                return None
+        else:
+            return None
+        said = self._said.get(alias)
+        if kind != _HAS_DATA or count != 1 or more or length != size or not size or said is None:
+            return None
+        first = said.next_offset
+        following = first + span
+        if first < 0 or said.epoch < 0 or following > MAX_NUMBER:
+            return None
+        said.next_offset = following
+        if flags:
+            said.high_watermark = committed
+        batches = (Batch(first, following, said.epoch, size),)
+        data = Data(said.leader_epoch, said.session, batches, said.high_watermark, said.log_start)
+        return self._keys[alias], data
+
+    def _key(self, alias: int) -> PartitionKey | None:
+        """Return the partition of an alias, or None if it was forgotten."""
+        if alias >= self._next_alias:
+            raise CodecError(f"a leader speaks of partition {alias}, which was never declared")
+        return self._keys.get(alias)
+
+    def _add(self, update: LeaderUpdate, alias: int, answer: Answer) -> None:
+        _checked(answer.leader_epoch, "leader epoch")
+        _checked(answer.session, "session")
+        key = self._key(alias)
+        if key is not None:
+            update.messages.append((key, answer))
+
+    def _clock(self, message: bytes, position: int, update: LeaderUpdate) -> int:
+        update.clock = _CLOCK.unpack_from(message, position)[1]
+        return position + _CLOCK.size
+
+    def _accepted(self, message: bytes, position: int, update: LeaderUpdate) -> int:
+        _, alias, epoch, session, high_watermark = _ACCEPTED.unpack_from(message, position)
+        self._add(update, alias, Accepted(epoch, session, _offset(high_watermark)))
+        return position + _ACCEPTED.size
+
+    def _diverging(self, message: bytes, position: int, update: LeaderUpdate) -> int:
+        _, alias, epoch, session, of, end = _DIVERGING.unpack_from(message, position)
+        self._add(update, alias, Diverging(epoch, session, of, _checked(end, "offset")))
+        return position + _DIVERGING.size
+
+    def _begin_at(self, message: bytes, position: int, update: LeaderUpdate) -> int:
+        _, alias, epoch, session, start = _BEGIN_AT.unpack_from(message, position)
+        self._add(update, alias, BeginAt(epoch, session, _checked(start, "offset")))
+        return position + _BEGIN_AT.size
+
+    def _fenced(self, message: bytes, position: int, update: LeaderUpdate) -> int:
+        _, alias, epoch, session, number = _FENCED.unpack_from(message, position)
+        reason = _FENCES_BY_NUMBER.get(number)
+        if reason is None:
+            raise CodecError(f"a leader fences for reason {number}, which this version does not know")
+        self._add(update, alias, Fenced(epoch, session, reason))
+        return position + _FENCED.size
+
+    def _data(self, message: bytes, position: int, update: LeaderUpdate) -> int:
+        _, alias, flags, count = _DATA.unpack_from(message, position)
+        position += _DATA.size
+        key = self._key(alias)
+        said = self._said.get(alias)
+        if flags == _NEW_SESSION:
+            epoch, session, high_watermark, start = _SESSION.unpack_from(message, position)
+            position += _SESSION.size
+            said = _Said(
+                _checked(epoch, "leader epoch"),
+                _checked(session, "session"),
+                _offset(high_watermark),
+                _checked(start, "offset"),
+            )
+        elif flags & ~(_NEW_HIGH_WATERMARK | _NEW_START):
+            raise CodecError(f"a description of data has flags {flags:#x}")
+        elif said is None:
+            if key is not None:
+                raise CodecError("a leader sends data in a session that it has not named")
+            said = _Said(0, 0, -1, 0, 0, 0)  # for a forgotten partition, whose data is skipped
+        if flags & _NEW_HIGH_WATERMARK:
+            said.high_watermark = _offset(_SIGNED.unpack_from(message, position)[0])
+            position += _SIGNED.size
+        if flags & _NEW_START:
+            said.log_start = _checked(_UNSIGNED.unpack_from(message, position)[0], "offset")
+            position += _UNSIGNED.size
+        batches, position, size = _batches(message, position, count, said)
+        if key is not None:
+            self._said[alias] = said
+            update.payload_for = len(update.messages) if size else None
+            data = Data(said.leader_epoch, said.session, batches, said.high_watermark, said.log_start)
+            update.messages.append((key, data))
+        update.payload = size
+        return position
+
+
+def _moved(alias: int, before: FetchPosition, fetch: FetchPosition) -> bytes:
+    flags = 0
+    changed: list[int] = []
+    if fetch.next_offset != before.next_offset:
+        flags |= _NEXT
+        changed.append(fetch.next_offset)
+    if fetch.last_epoch != before.last_epoch:
+        flags |= _LAST_EPOCH
+        changed.append(fetch.last_epoch)
+    if fetch.synced_offset != before.synced_offset:
+        flags |= _SYNCED
+        changed.append(fetch.synced_offset)
+    if fetch.log_start != before.log_start:
+        flags |= _LOG_START
+        changed.append(fetch.log_start)
+    return _POSITION.pack(_MOVES, alias, flags) + _CHANGED[flags].pack(*changed)
+
+
+def _offset(number: int) -> int:
+    """Decode a high watermark; -1 for none."""
+    if number < -1:
+        raise CodecError(f"{number} is not a valid high watermark")
+    return number
+
+
+def _batches(message: bytes, position: int, count: int, said: _Said) -> tuple[tuple[Batch, ...], int, int]:
+    """Decode the descriptions of batches. Returns them, the position after them, and the total size of the
+    batches."""
+    batches: list[Batch] = []
+    total = 0
+    for _ in range(count):
+        flags, size, span = _BATCH.unpack_from(message, position)
+        position += _BATCH.size
+        if flags & ~(_FIRST | _EPOCH | _WIDE):
+            raise CodecError(f"a description of a batch has flags {flags:#x}")
+        if flags & _FIRST:
+            (said.next_offset,) = _UNSIGNED.unpack_from(message, position)
+            position += _UNSIGNED.size
+        if flags & _EPOCH:
+            (said.epoch,) = _UNSIGNED.unpack_from(message, position)
+            position += _UNSIGNED.size
+        if flags & _WIDE:
+            (span,) = _UNSIGNED.unpack_from(message, position)
+            position += _UNSIGNED.size
+        if said.next_offset < 0 or said.epoch < 0:
+            raise CodecError("the first batch of a session has no start offset")
+        if not size:
+            raise CodecError("a batch has no bytes")
+        first, epoch = said.next_offset, _checked(said.epoch, "leader epoch")
+        said.next_offset = _checked(first + span, "offset")
+        batches.append(Batch(first, said.next_offset, epoch, size))
+        total += size
+    return tuple(batches), position, total
+
+
+_OF_LEADER: dict[int, Callable[[FollowerCodec, bytes, int, LeaderUpdate], int]] = {
+    _ACCEPTS: FollowerCodec._accepted,
+    _DIVERGES: FollowerCodec._diverging,
+    _BEGINS_AT: FollowerCodec._begin_at,
+    _FENCES: FollowerCodec._fenced,
+    _HAS_DATA: FollowerCodec._data,
+    _SENDS_CLOCK: FollowerCodec._clock,
+}
+
+
+class LeaderCodec:
+    """The leader's end of a link.
+
+    Arguments:
+        broker: the authenticated id of the follower's broker. All its fetch positions get this id.
+    """
+
+    def __init__(self, broker: str) -> None:
+        self._broker = broker
+        self._next_alias = 0
+        self._aliases: dict[PartitionKey, int] = {}
+        self._keys: dict[int, PartitionKey] = {}
+        self._stated: dict[int, FetchPosition] = {}
+        self._said: dict[int, _Said] = {}
+
+    def knows(self, key: PartitionKey) -> bool:
+        """Whether the follower has declared the partition and not forgotten it."""
+        return key in self._aliases
+
+    def decode(self, message: bytes) -> FollowerUpdate:
+        """Decode a message of the follower. Raises CodecError."""
+        update = FollowerUpdate()
+        position, size = 0, len(message)
+        try:
+            while position < size:
+                decode = _OF_FOLLOWER.get(message[position])
+                if decode is None:
+                    raise CodecError(f"a follower sends a record of unknown kind {message[position]}")
+                position = decode(self, message, position, update)
+        except struct.error:
+            raise CodecError("a message of a follower is incomplete") from None
+        return update
+
+    def decode_move(self, message: bytes) -> tuple[PartitionKey, FetchPosition] | None:
+        """Decode the usual message in one step: the log of one partition has grown. Returns None, without any
+        effect, for all others. They are for `decode`.
+
+        The result is the partition's previous fetch position, with the new offsets in it.
+        """
+        if len(message) == _ONE_OFFSET.size:
+            kind, alias, flags, next_offset = _ONE_OFFSET.unpack(message)
+            before = self._stated.get(alias)
+            if flags != _NEXT or before is None:
+                return None
+            synced_offset = before.synced_offset
+        elif len(message) == _TWO_OFFSETS.size:
+            kind, alias, flags, next_offset, synced_offset = _TWO_OFFSETS.unpack(message)
+            before = self._stated.get(alias)
+            if flags != _NEXT | _SYNCED or before is None or synced_offset > MAX_NUMBER:
+                return None
+        else:
+            return None
+        if kind != _MOVES or not before.log_start <= next_offset <= MAX_NUMBER:
+            return None
+        before.next_offset, before.synced_offset = next_offset, synced_offset
+        return self._keys[alias], before
+
+    def _declare(self, message: bytes, position: int, update: FollowerUpdate) -> int:
+        _, alias, stream, partition = _DECLARE.unpack_from(message, position)
+        key = uuid.UUID(bytes=stream), partition
+        if alias != self._next_alias or key in self._aliases:
+            raise CodecError(f"partition {partition} of stream {key[0]} is declared as {alias}, out of turn")
+        if len(self._aliases) >= MAX_ALIASES:
+            raise CodecError(f"a follower declares more than {MAX_ALIASES} partitions")
+        self._next_alias += 1
+        self._aliases[key] = alias
+        self._keys[alias] = key
+        return position + _DECLARE.size
+
+    def _declared(self, alias: int) -> PartitionKey:
+        key = self._keys.get(alias)
+        if key is None:
+            raise CodecError(f"a follower speaks of partition {alias}, which it has not declared")
+        return key
+
+    def _begin(self, message: bytes, position: int, update: FollowerUpdate) -> int:
+        _, alias, *numbers = _BEGIN.unpack_from(message, position)
+        self._state(alias, FetchPosition(self._broker, *numbers), update)
+        return position + _BEGIN.size
+
+    def _move(self, message: bytes, position: int, update: FollowerUpdate) -> int:
+        _, alias, flags = _POSITION.unpack_from(message, position)
+        position += _POSITION.size
+        before = self._stated.get(alias)
+        if before is None or flags >= len(_CHANGED):
+            raise CodecError(f"partition {alias} has moved by {flags:#x} in a session that was not begun")
+        changed: struct.Struct = _CHANGED[flags]
+        values = iter(changed.unpack_from(message, position))
+        fetch = FetchPosition(
+            before.broker,
+            before.broker_epoch,
+            before.leader_epoch,
+            before.session,
+            next(values) if flags & _NEXT else before.next_offset,
+            next(values) if flags & _LAST_EPOCH else before.last_epoch,
+            next(values) if flags & _SYNCED else before.synced_offset,
+            next(values) if flags & _LOG_START else before.log_start,
+        )
+        self._state(alias, fetch, update)
+        return position + changed.size
+
+    def _state(self, alias: int, fetch: FetchPosition, update: FollowerUpdate) -> None:
+        key = self._declared(alias)
+        largest = max(
+            fetch.broker_epoch,
+            fetch.leader_epoch,
+            fetch.session,
+            fetch.next_offset,
+            fetch.last_epoch,
+            fetch.synced_offset,
+            fetch.log_start,
+        )
+        _checked(largest, "number of a fetch position")
+        if fetch.log_start > fetch.next_offset:
+            raise CodecError(
+                f"a log of partition {key[1]} of stream {key[0]} begins at {fetch.log_start} and ends "
+                f"at {fetch.next_offset}"
+            )
+        self._stated[alias] = fetch
+        update.fetches[key] = fetch
+
+    def _forget(self, message: bytes, position: int, update: FollowerUpdate) -> int:
+        _, alias = _FORGET.unpack_from(message, position)
+        key = self._declared(alias)
+        del self._aliases[key], self._keys[alias]
+        self._stated.pop(alias, None)
+        self._said.pop(alias, None)
+        update.fetches.pop(key, None)
+        update.forgotten.append(key)
+        return position + _FORGET.size
+
+    def _granted(self, message: bytes, position: int, update: FollowerUpdate) -> int:
+        granted: int = _GRANT.unpack_from(message, position)[1]
+        update.granted += _checked(granted, "credit")
+        return position + _GRANT.size
+
+    def _returned_clock(self, message: bytes, position: int, update: FollowerUpdate) -> int:
+        update.clock = _CLOCK.unpack_from(message, position)[1]
+        return position + _CLOCK.size
+
+    def clock(self, now: float) -> bytes:
+        """Encode the clock of the leader's broker."""
+        return _CLOCK.pack(_SENDS_CLOCK, now)
+
+    def answer(self, key: PartitionKey, answer: Answer) -> bytes:
+        """Encode an answer. Returns nothing if the follower has forgotten the partition."""
+        alias = self._aliases.get(key)
+        if alias is None:
+            return b""
+        epoch, session = answer.leader_epoch, answer.session
+        if isinstance(answer, Accepted):
+            return _ACCEPTED.pack(_ACCEPTS, alias, epoch, session, answer.high_watermark)
+        if isinstance(answer, Diverging):
+            return _DIVERGING.pack(_DIVERGES, alias, epoch, session, answer.epoch, answer.end_offset)
+        if isinstance(answer, BeginAt):
+            return _BEGIN_AT.pack(_BEGINS_AT, alias, epoch, session, answer.log_start)
+        return _FENCED.pack(_FENCES, alias, epoch, session, _FENCE_NUMBERS[answer.reason])
+
+    def data(self, key: PartitionKey, data: Data) -> bytes:
+        """Encode the description of data, after which its batches must be sent. Returns nothing if the
+        follower has forgotten the partition; then the batches must not be sent."""
+        alias = self._aliases.get(key)
+        if alias is None:
+            return b""
+        said = self._said.get(alias)
+        if said is not None and (said.session != data.session or said.leader_epoch != data.leader_epoch):
+            said = None
+        if said is not None and len(data.batches) == 1 and said.log_start == data.log_start:
+            (batch,) = data.batches
+            span = batch.next_offset - batch.first
+            if batch.first == said.next_offset and batch.epoch == said.epoch and span <= _UINT32:
+                said.next_offset = batch.next_offset
+                if said.high_watermark == data.high_watermark:
+                    return _NEXT_BATCH.pack(_HAS_DATA, alias, 0, 1, 0, batch.size, span)
+                said.high_watermark = data.high_watermark
+                return _NEXT_BATCH_COMMITS.pack(
+                    _HAS_DATA, alias, _NEW_HIGH_WATERMARK, 1, data.high_watermark, 0, batch.size, span
+                )
+        assert len(data.batches) <= MAX_BATCHES, len(data.batches)
+        parts = [b""]
+        flags = 0
+        if said is None:
+            said = _Said(data.leader_epoch, data.session, data.high_watermark, data.log_start)
+            self._said[alias] = said
+            flags = _NEW_SESSION
+            parts.append(_SESSION.pack(data.leader_epoch, data.session, data.high_watermark, data.log_start))
+        else:
+            if said.high_watermark != data.high_watermark:
+                said.high_watermark = data.high_watermark
+                flags |= _NEW_HIGH_WATERMARK
+                parts.append(_SIGNED.pack(data.high_watermark))
+            if said.log_start != data.log_start:
+                said.log_start = data.log_start
+                flags |= _NEW_START
+                parts.append(_UNSIGNED.pack(data.log_start))
+        parts[0] = _DATA.pack(_HAS_DATA, alias, flags, len(data.batches))
+        for batch in data.batches:
+            _describe(batch, said, parts)
+        return b"".join(parts)
+
+
+def _describe(batch: Batch, said: _Said, parts: list[bytes]) -> None:
+    flags = 0
+    span = batch.next_offset - batch.first
+    explicit: list[bytes] = []
+    if batch.first != said.next_offset:
+        flags |= _FIRST
+        explicit.append(_UNSIGNED.pack(batch.first))
+    if batch.epoch != said.epoch:
+        flags |= _EPOCH
+        explicit.append(_UNSIGNED.pack(batch.epoch))
+    if span > _UINT32:
+        flags |= _WIDE
+        explicit.append(_UNSIGNED.pack(span))
+        span = 0
+    said.next_offset, said.epoch = batch.next_offset, batch.epoch
+    parts.append(_BATCH.pack(flags, batch.size, span))
+    parts += explicit
+
+
+_OF_FOLLOWER: dict[int, Callable[[LeaderCodec, bytes, int, FollowerUpdate], int]] = {
+    _DECLARES: LeaderCodec._declare,
+    _BEGINS: LeaderCodec._begin,
+    _MOVES: LeaderCodec._move,
+    _FORGETS: LeaderCodec._forget,
+    _GRANTS: LeaderCodec._granted,
+    _RETURNS_CLOCK: LeaderCodec._returned_clock,
+}

@@ -1,0 +1,142 @@
+"""Flow control on a link: how much the leader may still send, and which partition sends next.
+
+A link connects the broker of followers to the broker of their leaders, for all their partitions. The follower
+grants credit in bytes, one window at first, and renews it as it handles data. So the window plus one batch
+limits the data on its way, and the memory of the follower. Partitions with data take turns. Each may send a
+quantum per turn, and what it sends beyond that is deducted from its next turns.
+
+Invariants:
+- As long as there is any credit, one batch is sent, however large it is. Otherwise a large batch would block
+  its partition for ever.
+- A partition with data gets a turn after at most one turn of each other partition, or after several if it has
+  exceeded its share.
+- Sent bytes reduce the credit, even if the partition was removed before they are reported.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Generic, TypeVar
+
+Key = TypeVar("Key", bound=Hashable)
+
+
+class Link(Generic[Key]):
+    """The sending half, at the leader.
+
+    Arguments:
+        window: maximum number of unhandled bytes.
+        quantum: number of bytes that a partition may send in one turn.
+    """
+
+    def __init__(self, window: int, quantum: int) -> None:
+        assert window > 0, window
+        assert quantum > 0, quantum
+        self._credit = window
+        self._quantum = quantum
+        self._turns: OrderedDict[Key, None] = OrderedDict()  # partitions that have data, the next one first
+        self._turn: Key | None = None  # the partition that is sending, from `next` to `sent`
+        self._balance: dict[Key, int] = {}
+
+    @property
+    def credit(self) -> int:
+        """Number of bytes that may be sent; negative after a batch that exceeded it."""
+        return self._credit
+
+    @property
+    def waits(self) -> bool:
+        """Whether a partition has data to send."""
+        return bool(self._turns)
+
+    def grant(self, size: int) -> None:
+        """The follower has handled this number of bytes."""
+        self._credit += size
+
+    def take(self, size: int) -> bool:
+        """Use credit without a turn, if there is some and no partition waits. Returns whether it was used."""
+        if self._credit <= 0 or self._turns:
+            return False
+        self._credit -= size
+        return True
+
+    def offer(self, key: Key) -> None:
+        """A partition has data to send."""
+        self._turns.setdefault(key)
+
+    def remove(self, key: Key) -> None:
+        """The partition is no longer followed on this link."""
+        self._balance.pop(key, None)
+        if key == self._turn:
+            self._turn = None
+        self._turns.pop(key, None)
+
+    def next(self) -> tuple[Key, int] | None:
+        """Return the next partition that may send, and the number of bytes; None if none may.
+
+        One batch is sent even if it is larger. Call `sent` before the next turn.
+        """
+        if self._credit <= 0 or not self._turns:
+            return None
+        paid = False
+        while True:
+            key = next(iter(self._turns))
+            balance = self._balance.get(key, 0) + self._quantum
+            if balance > 0:
+                self._turn = key
+                return key, min(balance, self._credit)
+            if not paid:
+                self._pay_debts()
+                paid = True
+                continue
+            self._balance[key] = balance
+            self._turns.move_to_end(key)
+
+    def _pay_debts(self) -> None:
+        """Skip rounds in which no partition would get a turn. A large batch can cause many."""
+        rounds = min(-self._balance.get(key, 0) // self._quantum for key in self._turns)
+        if rounds > 0:
+            for key in self._turns:
+                self._balance[key] += rounds * self._quantum
+
+    def sent(self, key: Key, size: int, *, more: bool) -> None:
+        """The current partition has sent this number of bytes. `more`: whether it has more to send. If it was
+        removed in the meantime, only the bytes count.
+        """
+        self._credit -= size
+        if self._turn is None:
+            return
+        assert self._turn == key == next(iter(self._turns)), key
+        self._turn = None
+        del self._turns[key]
+        # An unused part of a turn is not saved, but debt is kept.
+        self._balance[key] = min(0, self._balance.get(key, 0) + self._quantum - size)
+        if more:
+            self.offer(key)
+        elif self._balance[key] == 0:
+            del self._balance[key]
+
+
+class Receipts:
+    """The receiving half, at the follower. It returns credit in few pieces.
+
+    Arguments:
+        window: as in `Link`.
+    """
+
+    def __init__(self, window: int) -> None:
+        self._step = max(1, window // 4)
+        self._dealt_with = 0
+
+    def dealt_with(self, size: int) -> bool:
+        """This number of bytes was appended or dropped. Returns whether credit has to be given back now."""
+        self._dealt_with += size
+        return self._dealt_with >= self._step
+
+    def grant(self, *, idle: bool = False) -> int:
+        """Return the number of bytes to give back now; 0 for none. All of them if no more data is
+        expected."""
+        if not idle and self._dealt_with < self._step:
+            return 0
+        grant, self._dealt_with = self._dealt_with, 0
+        return grant

@@ -1,0 +1,376 @@
+"""The follower of one partition in one leader epoch.
+
+It reports where its log ends, and accepts data that continues exactly there. It appends nothing else. Instead
+it starts a new session with its current position. So lost, repeated and delayed messages cost time and
+nothing else.
+
+Its high watermark is that of the leader, limited to its own log. It never truncates its log below the high
+watermark, because clients may have read those messages. If it had to, one of the two logs would have lost
+committed messages. The exception is an unclean election, which is known to lose some
+(`Partition.unclean_epoch`): a log without any batch of that epoch or a later one had its high watermark
+before the election.
+
+What the leader reports about its disk says nothing about the disk of the follower. Only its own log does.
+
+Invariants:
+- A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
+  and has an epoch that neither decreases nor exceeds the leader's.
+- The high watermark is below the end of the own log, and decreases only after an unclean election.
+- Between the order to truncate the log and the next session, nothing is accepted.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum
+from itertools import count
+from typing import TypeAlias
+
+from liftbridge.core.epochs import end_of_epoch
+from liftbridge.core.metadata.model import Partition
+from liftbridge.core.replication.messages import (
+    NEVER,
+    NO_EPOCH,
+    Accepted,
+    Batch,
+    BeginAt,
+    Data,
+    Diverging,
+    Fence,
+    Fenced,
+    FetchPosition,
+    LogView,
+    ToFollower,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Append:
+    """Append the last `count` batches of the data, in order and unchanged. Then call `Follower.appended`."""
+
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Truncate:
+    """Truncate the log at this offset, including batches without records there. Then call
+    `Follower.begin`."""
+
+    offset: int
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """Drop the whole log, start an empty one at this offset, without epochs, and call `Follower.begin`."""
+
+    offset: int
+
+
+class RejectReason(Enum):
+    """The reason why data was not appended."""
+
+    GAP = "it does not begin where the log ends"
+    CONFLICT = "the log has something else there"
+    FALLING_EPOCH = "its epoch is below that of the log's last batch"
+    FUTURE_EPOCH = "its epoch is above the leader's"
+    NO_PROGRESS = "the leader requests a truncation that removes nothing"
+
+
+@dataclass(frozen=True, slots=True)
+class Refetch:
+    """Send `Follower.begin`. A `reason` indicates a defect somewhere, which must be counted and logged."""
+
+    reason: RejectReason | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Wait until the metadata changes, or until `retry` reports that the leader may know more soon."""
+
+    reason: Fence
+    retry: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Damaged:
+    """Stop and report it: the leader's log ends at `offset`, but offsets up to `high_watermark` were
+    committed.
+    """
+
+    offset: int
+    high_watermark: int
+
+
+@dataclass(frozen=True, slots=True)
+class Nothing:
+    """Do nothing."""
+
+
+Action: TypeAlias = Append | Truncate | Restart | Refetch | Wait | Damaged | Nothing
+NOTHING = Nothing()
+APPEND_ONE = Append(1)
+
+
+def sessions_of(broker_epoch: int) -> Iterator[int]:
+    """Session numbers for all partitions of a broker. None is reused after a restart, because data for an
+    earlier run may still arrive."""
+    return count(broker_epoch << 24)
+
+
+class Follower:
+    """The follower of a partition.
+
+    Arguments:
+        broker, broker_epoch: its broker.
+        partition: the partition in the metadata, with another leader.
+        log: its log.
+        high_watermark: the last known one.
+        sessions: those of `sessions_of`, shared by all followers of the broker.
+    """
+
+    def __init__(
+        self,
+        broker: str,
+        broker_epoch: int,
+        partition: Partition,
+        log: LogView,
+        *,
+        high_watermark: int,
+        sessions: Iterator[int],
+    ) -> None:
+        assert partition.leader not in ("", broker), partition
+        self._broker = broker
+        self._broker_epoch = broker_epoch
+        self.epoch = partition.leader_epoch
+        self._unclean_epoch = partition.unclean_epoch
+        self._log = log
+        self._high_watermark = min(high_watermark, log.next_offset - 1)
+        self._leader_committed = self._high_watermark
+        self._sessions = sessions
+        self._session: int | None = None
+        self._stated: tuple[int, int, int] | None = None
+        self._accepted = False
+        self._answered = False
+        self._leader_time = NEVER
+        self.leader_start = 0  # start of the leader's log, as last received
+        self.damaged = False
+
+    @property
+    def high_watermark(self) -> int:
+        """The last committed offset in this log; -1 for none."""
+        return self._high_watermark
+
+    @property
+    def committed(self) -> int:
+        """The last committed offset that the leader has reported. This log may not have it yet."""
+        return self._leader_committed
+
+    @property
+    def readable(self) -> bool:
+        """Whether the log may be read up to the high watermark. After an unclean election, it may not until
+        the leader has confirmed this log."""
+        return not self.damaged and (self._accepted or not self._may_lose)
+
+    @property
+    def answered(self) -> bool:
+        """Whether the leader has accepted this follower in the current session."""
+        return self._answered and self._session is not None
+
+    @property
+    def complete(self) -> bool:
+        """Whether the log is known to have every committed message: it has the start of the leader epoch, and
+        everything that the leader has reported as committed since."""
+        log = self._log
+        return self.answered and log.last_epoch == self.epoch and log.next_offset > self._leader_committed
+
+    def metadata(self, partition: Partition) -> bool:
+        """Handle a change of the metadata. Returns whether the leader epoch is the same."""
+        self._unclean_epoch = max(self._unclean_epoch, partition.unclean_epoch)
+        return partition.leader_epoch == self.epoch
+
+    # -- fetch positions
+
+    def begin(self) -> FetchPosition:
+        """Return a fetch position that starts a session: the first one on a connection, and after a change of
+        the log."""
+        assert not self.damaged, "a damaged replica states nothing"
+        self._session = next(self._sessions)
+        self._answered = False
+        fetch = self._fetch_position(self._session, None)
+        assert fetch is not None
+        return fetch
+
+    def progress(self) -> FetchPosition | None:
+        """Return a fetch position if the log has grown or was synced since the last one; otherwise None."""
+        return None if self._session is None else self._fetch_position(self._session, self._stated)
+
+    def position(self) -> FetchPosition | None:
+        """Return the current fetch position, which the leader answers; None between sessions."""
+        return None if self._session is None else self._fetch_position(self._session, None)
+
+    def _fetch_position(self, session: int, unless: tuple[int, int, int] | None) -> FetchPosition | None:
+        """Return the current fetch position; None if the ends of the log are those in `unless`."""
+        log = self._log
+        next_offset, last_epoch, synced_offset = self._stated = (
+            log.next_offset,
+            log.last_epoch,
+            log.synced_offset,
+        )
+        if self._stated == unless:
+            return None
+        return FetchPosition(
+            self._broker,
+            self._broker_epoch,
+            self.epoch,
+            session,
+            next_offset,
+            last_epoch,
+            min(next_offset, synced_offset),
+            log.start_offset,
+            self._leader_time,
+        )
+
+    # -- messages from the leader
+
+    def receive(self, message: ToFollower) -> Action:
+        if self.damaged:
+            return NOTHING
+        if isinstance(message, Fenced):
+            return self._fenced(message)
+        if message.leader_epoch != self.epoch or message.session != self._session:
+            return NOTHING  # the session has ended
+        self._answered = True
+        if isinstance(message, Data):
+            if message.sent > self._leader_time:
+                self._leader_time = message.sent
+            return self._data(message)
+        if isinstance(message, Accepted):
+            self._accepted = True
+            self._committed(message.high_watermark)
+            return NOTHING
+        if isinstance(message, BeginAt):
+            if self._log.next_offset >= message.log_start:
+                return self._refetch()  # data that was in flight has extended the log in the meantime
+            return self._begin_at(message.log_start)
+        return self._diverging(message)
+
+    def appended(self) -> int:
+        """The log has the data of the last `Append`. Returns the high watermark."""
+        self._committed(self._leader_committed)
+        return self._high_watermark
+
+    def _committed(self, high_watermark: int) -> None:
+        if high_watermark > self._leader_committed:
+            self._leader_committed = high_watermark
+        if self._leader_committed > self._high_watermark:
+            last = self._log.next_offset - 1
+            if last > self._high_watermark:
+                self._high_watermark = min(last, self._leader_committed)
+
+    def _fenced(self, message: Fenced) -> Action:
+        if message.session != self._session and message.reason is not Fence.OLD_SESSION:
+            return NOTHING
+        if message.reason is Fence.OLD_SESSION:
+            # A newer session does not need another fetch position.
+            return self._refetch() if message.session == self._session else NOTHING
+        self._session = None
+        # The leader may not know its own epoch or a new replica yet. For all other reasons, this broker's
+        # metadata is outdated.
+        retry = message.reason in (Fence.UNKNOWN_LEADER_EPOCH, Fence.NOT_A_REPLICA)
+        return Wait(message.reason, retry)
+
+    def _refetch(self, reason: RejectReason | None = None) -> Refetch:
+        self._session = None
+        return Refetch(reason)
+
+    def _data(self, data: Data) -> Action:
+        self.leader_start = data.log_start
+        end, epoch = self._log.next_offset, self._log.last_epoch
+        fresh = 0
+        for batch in data.batches:
+            # The usual batch has records of this leader, and begins where the log ends.
+            if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):
+                if not fresh and self._is_duplicate(batch, end, epoch):
+                    if self._epoch_at(batch) != batch.epoch:
+                        return self._refetch(RejectReason.CONFLICT)
+                    continue
+                reason = self._reject_reason(batch, end, epoch)
+                if reason is not None:
+                    return self._refetch(reason)
+            end, epoch = batch.next_offset, batch.epoch
+            fresh += 1
+        if data.high_watermark > self._leader_committed:
+            self._leader_committed = data.high_watermark
+        if fresh:
+            return APPEND_ONE if fresh == 1 else Append(fresh)
+        self._committed(data.high_watermark)
+        return NOTHING
+
+    def _reject_reason(self, batch: Batch, end: int, epoch: int) -> RejectReason | None:
+        if batch.epoch > self.epoch:
+            return RejectReason.FUTURE_EPOCH
+        if batch.first > end:
+            return RejectReason.GAP
+        if batch.first < end or batch.next_offset < batch.first:
+            return RejectReason.CONFLICT
+        if batch.epoch < epoch:
+            return RejectReason.FALLING_EPOCH
+        return None
+
+    @staticmethod
+    def _is_duplicate(batch: Batch, end: int, epoch: int) -> bool:
+        if batch.first == batch.next_offset == end:
+            return batch.epoch <= epoch
+        return batch.first < end and batch.next_offset <= end
+
+    def _epoch_at(self, batch: Batch) -> int:
+        """Return the epoch that the log has in place of a batch."""
+        epochs = self._log.epochs
+        if batch.first == batch.next_offset:
+            # The batch has no records. Its epoch is present if the log contains it.
+            return batch.epoch if any(epoch == batch.epoch for epoch, _ in epochs) else -1
+        at = bisect_right(epochs, batch.first, key=lambda entry: entry[1])
+        return epochs[at - 1][0] if at else batch.epoch
+
+    def _diverging(self, message: Diverging) -> Action:
+        log = self._log
+        if message.epoch < 0:
+            return self._begin_at(message.end_offset)
+        _, own_end = end_of_epoch(log.epochs, message.epoch, log.next_offset)
+        target = min(own_end, message.end_offset)
+        if target <= log.start_offset:
+            return self._begin_at(target)
+        if message.epoch >= log.last_epoch and target >= log.next_offset:
+            return self._refetch(RejectReason.NO_PROGRESS)
+        if target <= self._high_watermark:
+            if not self._may_lose:
+                return self._damage(target)
+            self._high_watermark = self._leader_committed = target - 1
+        self._session = None
+        return Truncate(target)
+
+    def _begin_at(self, offset: int) -> Action:
+        """The leader's log contains no part of this log. The dropped records are before the start of the
+        leader's log, or were not committed."""
+        if offset <= self._high_watermark and not self._may_lose:
+            return self._damage(offset)
+        if (self._log.start_offset, self._log.next_offset, self._log.last_epoch) == (
+            offset,
+            offset,
+            NO_EPOCH,
+        ):
+            return self._refetch(RejectReason.NO_PROGRESS)
+        self._high_watermark = self._leader_committed = min(self._high_watermark, offset - 1)
+        self._session = None
+        return Restart(offset)
+
+    @property
+    def _may_lose(self) -> bool:
+        return self._unclean_epoch > self._log.last_epoch
+
+    def _damage(self, offset: int) -> Damaged:
+        self.damaged = True
+        self._session = None
+        return Damaged(offset, self._high_watermark)

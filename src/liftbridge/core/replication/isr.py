@@ -1,0 +1,213 @@
+"""The in-sync replicas (ISR) of a partition, as its leader manages them.
+
+The metadata has the *committed* set. The leader observes its followers and proposes another set, as a
+compare-and-set on the partition epoch, one proposal at a time. Until it knows the result, both outcomes are
+possible, and its actions must be right in both. So it commits only what the *maximal* set has: the committed
+set, and everyone whom it has proposed to add in this partition epoch. A removal needs no such care, because a
+replica counts until it is removed.
+
+A rejected proposal has no effect. A proposal without an answer may still be applied as long as the partition
+epoch lasts. So its members stay in the maximal set until the partition epoch changes.
+
+A replica is added if it has everything that may be committed. Its position, reported in this leader epoch,
+must include the high watermark and the start of the epoch. Its broker must be active under the broker epoch
+that it reported. And it must have caught up lately, because otherwise it would soon be removed again. If it
+has left the ISR, it must have caught up since then: a replica that withdraws because its log has failed has
+often reported a complete log just before.
+
+A replica is removed if it has not caught up within the maximum lag. Followers rely on this: a leader that
+commits nothing for longer counts as stalled (`Fetcher.stalled_for` in `broker/replication`). A replica is
+removed at once if it reports less than what is committed: it has lost data, and must not lead.
+
+Invariants:
+- The leader is in every set.
+- The maximal set contains every set that the metadata may have in this partition epoch or the next.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum
+
+from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.core.metadata.replica_operations import IsrChange
+from liftbridge.core.metadata.replicas import Result
+from liftbridge.core.replication.progress import Progress
+
+
+class Unknown(Enum):
+    """The outcome of a proposal that was not answered in time."""
+
+    UNKNOWN = "it is unknown whether it was applied"
+
+
+@dataclass(frozen=True, slots=True)
+class Basis:
+    """The state of the leader's log.
+
+    Attributes:
+        high_watermark: the last committed offset.
+        epoch_start: the first offset of its leader epoch.
+        durable: whether only synced messages count as replicated.
+    """
+
+    high_watermark: int
+    epoch_start: int
+    durable: bool
+
+
+class InSync:
+    """The ISR of a partition, as its leader sees it.
+
+    Arguments:
+        broker: id of the leader's broker.
+        stream_id: UUID of the stream.
+        partition: the partition in the metadata.
+        broker_epochs: of all active brokers.
+        max_lag: how long a member may lag, in the unit of all times here.
+    """
+
+    def __init__(
+        self,
+        broker: str,
+        stream_id: uuid.UUID,
+        partition: Partition,
+        broker_epochs: Mapping[str, int],
+        max_lag: float,
+    ) -> None:
+        self._broker = broker
+        self._stream_id = stream_id
+        self._partition = partition
+        self._broker_epochs = broker_epochs
+        self._max_lag = max_lag
+        self._pending: IsrChange | None = None
+        self._possible: set[str] = set()
+        self._maximal: frozenset[str] | None = None  # each commit asks for it; None after a change
+        self._not_before = float("-inf")
+
+    @property
+    def committed(self) -> tuple[str, ...]:
+        """The ISR in the metadata."""
+        return self._partition.isr
+
+    def required(self, guarantees: Guarantees) -> int:
+        """Return how many members the ISR in the metadata must have to commit messages."""
+        return self._partition.required_isr(guarantees)
+
+    @property
+    def epoch(self) -> int:
+        """The known partition epoch."""
+        return self._partition.epoch
+
+    @property
+    def pending(self) -> IsrChange | None:
+        """The unanswered proposal."""
+        return self._pending
+
+    @property
+    def maximal(self) -> frozenset[str]:
+        """All brokers that may be in the ISR of the metadata now."""
+        if self._maximal is None:
+            proposed = {broker for broker, _ in self._pending.isr} if self._pending is not None else set()
+            self._maximal = frozenset({*self._partition.isr, *proposed, *self._possible})
+        return self._maximal
+
+    @property
+    def successors(self) -> frozenset[str]:
+        """All brokers that may be the next leader without an unclean election: possible ISR members, and
+        eligible replicas in case all members are declared dead."""
+        return self.maximal.union(self._partition.elr) - {self._broker}
+
+    def metadata(self, partition: Partition, broker_epochs: Mapping[str, int]) -> None:
+        """Handle a change of the metadata: the partition and the active brokers."""
+        self._broker_epochs = broker_epochs
+        self._not_before = float("-inf")
+        if partition.epoch > self._partition.epoch:
+            # An earlier proposal names the previous partition epoch, so it can no longer have an effect.
+            self._partition = partition
+            self._pending = self._maximal = None
+            self._possible.clear()
+
+    def propose(self, followers: Mapping[str, Progress], basis: Basis, now: float) -> IsrChange | None:
+        """Return the change of the ISR that should be proposed; None if there is none or one is in progress.
+
+        The caller proposes it and reports the outcome to `resolve`.
+        """
+        if self._pending is not None or now < self._not_before:
+            return None
+        staying = [
+            broker
+            for broker in self._partition.isr
+            if broker == self._broker or self._stays(followers.get(broker), basis, now)
+        ]
+        coming = [
+            broker
+            for broker in self._partition.replicas
+            if broker not in self._partition.isr
+            and (progress := followers.get(broker)) is not None
+            and self._admissible(broker, progress, basis, now)
+        ]
+        lost = tuple(
+            broker
+            for broker in (*self._partition.isr, *self._partition.elr)
+            if broker != self._broker and _has_lost(followers.get(broker), basis)
+        )
+        # An outdated proposal may still be applied. Another one supersedes it.
+        lingering = not self._possible <= {*staying, *coming}
+        if len(staying) == len(self._partition.isr) and not coming and not lost and not lingering:
+            return None
+        members = tuple((broker, self._broker_epoch(broker, followers)) for broker in (*staying, *coming))
+        self._maximal = None
+        self._pending = IsrChange(
+            self._stream_id,
+            self._partition.id,
+            self._partition.epoch,
+            self._broker,
+            self._partition.leader_epoch,
+            members,
+            lost,
+        )
+        return self._pending
+
+    def resolve(self, change: IsrChange, outcome: Result | Unknown, now: float) -> None:
+        """Handle the outcome of a proposal.
+
+        For an accepted one, call `metadata` with the resulting partition as well.
+        """
+        if change != self._pending:
+            return
+        if isinstance(outcome, Unknown):
+            self._possible.update(broker for broker, _ in change.isr)
+        elif outcome.refusal is None:
+            return
+        self._pending = self._maximal = None
+        # Until the local metadata has caught up with the reason, the same proposal would be refused again.
+        self._not_before = now + self._max_lag / 4
+
+    def _broker_epoch(self, broker: str, followers: Mapping[str, Progress]) -> int:
+        """Return the broker epoch that a follower has reported to this leader, or that of the metadata."""
+        progress = followers.get(broker)
+        if progress is not None and progress.verified:
+            return progress.broker_epoch
+        return self._broker_epochs.get(broker, 0)
+
+    def _stays(self, progress: Progress | None, basis: Basis, now: float) -> bool:
+        assert progress is not None, "the leader knows of every in-sync replica"
+        return not _has_lost(progress, basis) and now - progress.last_caught_up <= self._max_lag
+
+    def _admissible(self, broker: str, progress: Progress, basis: Basis, now: float) -> bool:
+        needed = max(basis.high_watermark + 1, basis.epoch_start)
+        return (
+            progress.verified
+            and progress.position(basis.durable) >= needed
+            and progress.broker_epoch == self._broker_epochs.get(broker)
+            and now - progress.last_caught_up <= self._max_lag
+            and progress.last_caught_up >= progress.left_isr_at
+        )
+
+
+def _has_lost(progress: Progress | None, basis: Basis) -> bool:
+    """Whether a replica that had every committed message reports that it has lost some."""
+    return progress is not None and progress.verified and progress.next_offset <= basis.high_watermark

@@ -1,0 +1,396 @@
+"""The leader of one partition in one leader epoch.
+
+It is created when its log contains the start of the epoch, and knows nothing about the other logs then. It
+compares every reported position with its own log. So a different log is found at once, whatever the reason.
+Only a position that was found equal in this epoch counts.
+
+To compare two logs, the end of the follower's log and the epoch of its last batch are enough. Two logs that
+have a batch of the same epoch at the same offset are equal up to there: one leader appends in an epoch, and
+followers copy its batches to the same offsets. If the leader's log does not contain (epoch, next offset), the
+leader answers with the largest epoch up to that one that it has, and the end of that epoch (KIP-101,
+KIP-279). The follower truncates its log there, and reports its position again.
+
+The high watermark is the last offset that all replicas in the maximal in-sync set (`isr`) have, on disk if
+the stream demands that, as long as the committed set has as many members as the partition requires. A replica
+that has not reported its position in this epoch holds it back. The high watermark may be below the start of
+the epoch for a while. Messages of earlier epochs are committed as soon as all in-sync replicas have them,
+because the next leader is one of these. But until it reaches the start (`established`), earlier leaders may
+have committed and shown offsets that this one does not know to be committed.
+
+Invariants:
+- The high watermark never decreases, and is below the end of the own log.
+- A fetch position of another leader epoch, an earlier run of a broker, an earlier session or an unknown
+  broker changes nothing, and gets an answer.
+- With fewer committed in-sync replicas than the partition requires, nothing is committed.
+- After `retire`, nothing is committed, acked, accepted or proposed.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from liftbridge.core.epochs import end_of_epoch
+from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.core.metadata.replica_operations import IsrChange
+from liftbridge.core.metadata.replicas import Result
+from liftbridge.core.replication.acks import AckGate, AckLimits
+from liftbridge.core.replication.isr import Basis, InSync, Unknown
+from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.messages import (
+    NEVER,
+    Accepted,
+    Answer,
+    Batch,
+    BeginAt,
+    Data,
+    Diverging,
+    Fence,
+    Fenced,
+    FetchPosition,
+    LogView,
+)
+from liftbridge.core.replication.progress import Progress
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class SendFrom:
+    """The next position to send to a follower.
+
+    Attributes:
+        session: its session.
+        next_offset, last_epoch: the end of a log that has everything before it. It contains the batches
+            without records at this offset up to this epoch.
+    """
+
+    session: int
+    next_offset: int
+    last_epoch: int
+
+
+class Leader:
+    """The leader of a partition.
+
+    Arguments:
+        broker: id of its broker.
+        stream_id: UUID of the stream.
+        partition: the partition in the metadata; its leader is `broker`.
+        guarantees: those of the stream.
+        log: its log. The last batch starts the leader epoch.
+        high_watermark: the last known one.
+        broker_epochs: those of the active brokers.
+        max_lag: how long an in-sync replica may lag, in the unit of all times here.
+        now: the time.
+
+    Attributes, all read only:
+        high_watermark: the last committed offset; -1 for none.
+        retired: whether it has stepped down.
+        isr: the in-sync replicas.
+        followers: the known state of the followers, by broker.
+    """
+
+    def __init__(
+        self,
+        broker: str,
+        stream_id: uuid.UUID,
+        partition: Partition,
+        guarantees: Guarantees,
+        log: LogView,
+        *,
+        high_watermark: int,
+        broker_epochs: Mapping[str, int],
+        max_lag: float,
+        now: float,
+    ) -> None:
+        assert partition.leader == broker, partition
+        assert log.last_epoch == partition.leader_epoch, (log.last_epoch, partition)
+        self.broker = broker
+        self.epoch = partition.leader_epoch
+        self.epoch_start = log.next_offset
+        self._guarantees = guarantees
+        self._log = log
+        self._replicas = partition.replicas
+        self.high_watermark = min(high_watermark, log.next_offset - 1)
+        self.isr = InSync(broker, stream_id, partition, broker_epochs, max_lag)
+        self._broker_epochs = broker_epochs
+        self._acks = AckGate(guarantees.synced, guarantees.unclean_election)
+        self.retired = False
+        self._count_isr()
+        # From now on, in-sync replicas have the maximum lag to report a position.
+        self.followers = {each: Progress(last_caught_up=now) for each in partition.isr if each != broker}
+
+    @property
+    def established(self) -> bool:
+        """Whether the leader knows all messages that earlier leaders committed. Only then is its high
+        watermark at least as high as any that clients have seen (KIP-207)."""
+        return self.high_watermark + 1 >= self.epoch_start
+
+    @property
+    def broker_epochs(self) -> Mapping[str, int]:
+        """The known epochs of the active brokers."""
+        return self._broker_epochs
+
+    @property
+    def under_min_isr(self) -> bool:
+        """Whether nothing can be committed, so that messages with ack policy ALL may be refused."""
+        return self._under_min_isr
+
+    def _count_isr(self) -> None:
+        self._under_min_isr = len(self.isr.committed) < self.isr.required(self._guarantees)
+
+    # -- fetch positions
+
+    def handle_fetch(self, fetch: FetchPosition, now: float) -> Answer:
+        """Handle a fetch position and return the answer. May move the high watermark.
+
+        Within a session, only answers other than `Accepted` have to be sent.
+        """
+        if self.handle_move(fetch, now):
+            return Accepted(self.epoch, fetch.session, self.high_watermark)
+        fence = self._fence(fetch)
+        if fence is not None:
+            return Fenced(self.epoch, fetch.session, fence)
+        progress = self.followers.get(fetch.broker)
+        if progress is None:
+            progress = self.followers[fetch.broker] = Progress()
+        if progress.outdated(fetch):
+            return Fenced(self.epoch, fetch.session, Fence.OLD_SESSION)
+        refused = self._compare(fetch)
+        if refused is not None and not self._has_forgotten(fetch, refused, progress):
+            progress.doubted(fetch, now)
+            return refused
+        progress.stated(fetch, self._end, self._guarantees.synced, now)
+        progress.steady = fetch.next_offset >= self.epoch_start
+        self.commit()
+        return Accepted(self.epoch, fetch.session, self.high_watermark)
+
+    def handle_move(self, fetch: FetchPosition, now: float) -> bool:
+        """Accept the usual fetch position: a follower has appended records of this epoch, and everything was
+        sent to it. Returns False, without any effect, for all others. They are for `handle_fetch`."""
+        progress, end, log = self.followers.get(fetch.broker), fetch.next_offset, self._log
+        if (
+            progress is None
+            or not progress.steady
+            or fetch.session != progress.session
+            or fetch.broker_epoch != progress.broker_epoch
+            or not fetch.leader_epoch == fetch.last_epoch == self.epoch
+            or not progress.next_offset <= end <= progress.sent_offset == log.next_offset
+        ):
+            return False
+        # Retention may have removed `end`. The follower has it, and gets nothing older (`_has_forgotten`).
+        progress.moved(fetch, self._end, self._guarantees.synced, now)
+        self.commit()
+        return True
+
+    def _fence(self, fetch: FetchPosition) -> Fence | None:
+        if fetch.leader_epoch > self.epoch:
+            # Also after stepping down: this broker may lead a newer epoch that it does not know yet.
+            return Fence.UNKNOWN_LEADER_EPOCH
+        if self.retired:
+            return Fence.NOT_LEADING
+        if fetch.leader_epoch < self.epoch:
+            return Fence.OLD_LEADER_EPOCH
+        if fetch.broker == self.broker or fetch.broker not in self._replicas:
+            return Fence.NOT_A_REPLICA
+        if fetch.broker_epoch < self._broker_epochs.get(fetch.broker, 0):
+            return Fence.OLD_BROKER_EPOCH
+        return None
+
+    def _compare(self, fetch: FetchPosition) -> Diverging | BeginAt | None:
+        """Return how a follower's log diverges; None if it is a prefix of the leader's."""
+        log, end = self._log, fetch.next_offset
+        start = log.start_offset
+        if end < start:
+            return BeginAt(self.epoch, fetch.session, start)
+        if fetch.last_epoch == self.epoch and self.epoch_start <= end <= log.next_offset:
+            return None  # the usual case, which is cheap
+        epochs = log.epochs
+        epoch, epoch_end = end_of_epoch(epochs, fetch.last_epoch, log.next_offset)
+        if epoch < 0 and fetch.log_start == end:
+            # It has no records to compare. It only must not start after the end of the leader's log.
+            return None if end <= log.next_offset else Diverging(self.epoch, fetch.session, -1, start)
+        if epoch == fetch.last_epoch:
+            if dict(epochs)[epoch] <= end <= epoch_end:
+                return None
+            if end <= epoch_end:
+                # The epoch starts after this position, so the follower's records of that epoch differ.
+                epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
+        return Diverging(self.epoch, fetch.session, epoch, epoch_end)
+
+    def _has_forgotten(self, fetch: FetchPosition, refused: Diverging | BeginAt, progress: Progress) -> bool:
+        """Whether a position only fails to match because retention has removed records since they were sent.
+
+        The session shows that the follower has these records, and the next ones are in flight.
+        """
+        return (
+            progress.verified
+            and not progress.renewed(fetch)
+            and fetch.next_offset <= progress.sent_offset
+            and progress.sent_offset >= self._log.start_offset
+            and (isinstance(refused, BeginAt) or refused.epoch < 0)
+        )
+
+    # -- sending
+
+    def send_from(self, broker: str) -> SendFrom | None:
+        """Return what to send to a follower next; None until its log was found to match."""
+        progress = self.followers.get(broker)
+        if progress is None or not progress.verified or self.retired:
+            return None
+        return SendFrom(progress.session, progress.sent_offset, progress.sent_epoch)
+
+    def has_more(self, broker: str) -> bool:
+        """Whether the log has records that `send_from` would send to a follower."""
+        progress = self.followers.get(broker)
+        if progress is None or not progress.verified or self.retired:
+            return False
+        return progress.sent_offset < self._log.next_offset
+
+    def data(
+        self, broker: str, session: int, batches: Iterable[Batch] = (), now: float = NEVER
+    ) -> Data | None:
+        """Return the message for these batches, which are those after `send_from`; without batches it is a
+        heartbeat.
+
+        Without the time, it does not extend the lease when the follower returns it. Returns None if the
+        session has ended.
+        """
+        progress = self.followers.get(broker)
+        if progress is None or not progress.verified or progress.session != session or self.retired:
+            return None
+        sent = tuple(batches)
+        if sent:
+            assert sent[0].first == progress.sent_offset, (sent[0], progress)
+            progress.sent_offset, progress.sent_epoch = sent[-1].next_offset, sent[-1].epoch
+        return Data(self.epoch, session, sent, self.high_watermark, self._log.start_offset, now)
+
+    # -- committing
+
+    @property
+    def _end(self) -> int:
+        log = self._log
+        return log.synced_offset if self._guarantees.synced else log.next_offset
+
+    def commit(self) -> int:
+        """Move the high watermark as far as possible and return it. Call it after appends and syncs of the
+        leader's log.
+        """
+        if self.retired or self.under_min_isr:
+            return self.high_watermark
+        least, durable = self._end, self._guarantees.synced
+        if least <= self.high_watermark + 1:
+            return self.high_watermark
+        for broker in self.isr.maximal:
+            if broker == self.broker:
+                continue
+            progress = self.followers.get(broker)
+            if progress is None or not progress.verified:
+                return self.high_watermark
+            position = progress.position(durable)
+            if position <= self.high_watermark + 1:
+                return self.high_watermark
+            if position < least:
+                least = position
+        self.high_watermark = least - 1
+        return self.high_watermark
+
+    def acks(self, lease: Lease, now: float) -> AckLimits:
+        """Return the offsets up to which acks may be sent."""
+        log = self._log
+        return self._acks.limits(
+            log.next_offset,
+            log.synced_offset,
+            self.high_watermark,
+            leased=self.leased(lease, now),
+            confirmed=now < lease.until,
+        )
+
+    def leased(self, lease: Lease, now: float) -> bool:
+        """Whether the leader may send acks without asking other brokers. Another leader may exist already,
+        but not before the lease ends."""
+        if self.retired:
+            return False
+        return now < lease.until or lease.valid(now, self._followed_at(self.isr.successors))
+
+    def followed(self, broker: str, session: int, since: float) -> None:
+        """A follower has confirmed that it followed this leader in this session at `since`, or later.
+
+        This replaces `FetchPosition.leader_time` for followers that have everything and send no new
+        positions.
+        """
+        progress = self.followers.get(broker)
+        if progress is not None and progress.verified and progress.session == session:
+            progress.followed(since, self._end, self._guarantees.synced)
+
+    def _followed_at(self, brokers: Iterable[str]) -> list[float]:
+        """Return the times at which these brokers have certainly followed this leader."""
+        return [self.followers[each].followed_at if each in self.followers else NEVER for each in brokers]
+
+    # -- ISR
+
+    def propose(self, now: float) -> IsrChange | None:
+        """Return the change of the ISR that should be proposed, if any; see `InSync.propose`."""
+        if self.retired:
+            return None
+        basis = Basis(self.high_watermark, self.epoch_start, self._guarantees.synced)
+        return self.isr.propose(self.followers, basis, now)
+
+    def resolve(self, change: IsrChange, outcome: Result | Unknown, now: float) -> None:
+        """Handle the outcome of a proposal. May move the high watermark."""
+        self.isr.resolve(change, outcome, now)
+        partition = outcome.partition if isinstance(outcome, Result) else None
+        if partition is not None and partition.epoch > self.isr.epoch:
+            # Also if it was refused: the partition may have changed, perhaps by this very proposal if it
+            # arrived twice. Then nothing may be committed based on the previous ISR.
+            self.metadata(partition, self._broker_epochs, now)
+        self.commit()
+
+    def guarantee(self, guarantees: Guarantees) -> None:
+        """The stream has these guarantees from now on. `commit` is to be called then."""
+        self._guarantees = guarantees
+        self._count_isr()
+        self._acks.require(durable=guarantees.synced)
+
+    def metadata(self, partition: Partition | None, broker_epochs: Mapping[str, int], now: float) -> bool:
+        """Handle a change of the metadata. Returns whether this broker still leads. May move the high
+        watermark.
+
+        Arguments:
+            partition: None if it was deleted.
+            broker_epochs: those of the active brokers.
+            now: the time.
+        """
+        if partition is None or (partition.leader, partition.leader_epoch) != (self.broker, self.epoch):
+            # The outcome of a proposal may be older than the known metadata.
+            if partition is None or partition.leader_epoch > self.epoch:
+                self.retire()
+            return not self.retired
+        self._check_followers_again()
+        self._broker_epochs = broker_epochs
+        in_sync = self.isr.committed
+        self.isr.metadata(partition, broker_epochs)
+        for broker in in_sync:
+            if broker not in self.isr.committed and broker in self.followers:
+                self.followers[broker].left_isr_at = now
+        self._count_isr()
+        if partition.epoch >= self.isr.epoch:
+            self._replicas = partition.replicas
+        for broker in [each for each in self.followers if each not in self._replicas]:
+            del self.followers[broker]
+        for broker in self.isr.committed:
+            if broker != self.broker:
+                self.followers.setdefault(broker, Progress(last_caught_up=now))
+        self.commit()
+        return not self.retired
+
+    def retire(self) -> None:
+        """Stop leading: the first step of stepping down."""
+        self.retired = True
+        self._acks.close()
+        self._check_followers_again()
+
+    def _check_followers_again(self) -> None:
+        """Their next fetch positions may have to be fenced."""
+        for progress in self.followers.values():
+            progress.steady = False

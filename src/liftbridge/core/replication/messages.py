@@ -1,0 +1,162 @@
+"""The messages between the leader and the followers of one partition.
+
+Each message has its leader epoch, and all except `Fence` have the session. So delayed data of an earlier
+session is recognised. `codec.py` has their encoding, which sends only changes within a session.
+
+The messages that each batch needs are not frozen, because a frozen dataclass takes five times as long to
+create. Only `LeaderCodec.decode_move` changes one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Protocol, TypeAlias
+
+NO_EPOCH = 0
+NEVER = float("-inf")
+
+
+class LogView(Protocol):
+    """The properties of a log that the protocol reads. `log.Log` has them. The protocol never changes a
+    log."""
+
+    @property
+    def start_offset(self) -> int:
+        """The start of the log: the offset of the oldest record, or `next_offset` if there is none. A batch
+        starts there, too."""
+
+    @property
+    def next_offset(self) -> int:
+        """The offset after the newest record."""
+
+    @property
+    def synced_offset(self) -> int:
+        """All records below this offset are on disk."""
+
+    @property
+    def last_epoch(self) -> int:
+        """The leader epoch of the last batch, including batches without records; NO_EPOCH for none."""
+
+    @property
+    def epochs(self) -> Sequence[tuple[int, int]]:
+        """(epoch, first offset that can belong to it), the oldest first."""
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class FetchPosition:
+    """The position of a follower's log. It requests data and acknowledges received data.
+
+    Attributes:
+        broker, broker_epoch: the follower's broker.
+        leader_epoch: that of the leader that it follows.
+        session: a higher number than before starts a session. Data that was sent in an earlier session is not
+            in the log, except below `next_offset`.
+        next_offset, last_epoch, synced_offset, log_start: as in `LogView`.
+        leader_time: the newest `Data.sent` that it had received in this leader epoch; NEVER for none.
+    """
+
+    broker: str
+    broker_epoch: int
+    leader_epoch: int
+    session: int
+    next_offset: int
+    last_epoch: int
+    synced_offset: int
+    log_start: int
+    leader_time: float = NEVER
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class Accepted:
+    """The follower's log is a prefix of the leader's. Data follows."""
+
+    leader_epoch: int
+    session: int
+    high_watermark: int
+
+
+@dataclass(frozen=True, slots=True)
+class Diverging:
+    """The follower's log diverges from the leader's.
+
+    Attributes:
+        epoch: the largest epoch in the leader's log that is not above the follower's last one; below 0 for
+            none.
+        end_offset: the end of that epoch in the leader's log.
+    """
+
+    leader_epoch: int
+    session: int
+    epoch: int
+    end_offset: int
+
+
+@dataclass(frozen=True, slots=True)
+class BeginAt:
+    """The leader's log starts after the follower's end. The follower has to drop its log and start there."""
+
+    leader_epoch: int
+    session: int
+    log_start: int
+
+
+class Fence(Enum):
+    """The reason why a fetch position had no effect."""
+
+    OLD_LEADER_EPOCH = "the leader has a newer leader epoch"
+    UNKNOWN_LEADER_EPOCH = "the leader does not know that leader epoch yet"
+    NOT_A_REPLICA = "the sender holds no replica of the partition"
+    OLD_BROKER_EPOCH = "the sender has a newer registration"
+    OLD_SESSION = "the sender has begun another session since"
+    NOT_LEADING = "the receiver no longer leads the partition"
+
+
+@dataclass(frozen=True, slots=True)
+class Fenced:
+    """A fetch position had no effect. `leader_epoch` is that of the answering broker."""
+
+    leader_epoch: int
+    session: int
+    reason: Fence
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class Batch:
+    """Describes a batch of the leader's log, without its bytes.
+
+    Attributes:
+        first: the first offset that it covers, which is the end of the batch before it. So records that
+            compaction has removed in between are not a gap.
+        next_offset: its end; equal to `first` if it has no records, like the start of an epoch.
+        epoch: its leader epoch.
+        size: in bytes.
+    """
+
+    first: int
+    next_offset: int
+    epoch: int
+    size: int
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class Data:
+    """Batches in the order of the leader's log. Without batches it is a heartbeat.
+
+    Attributes:
+        high_watermark: that of the leader at the time of sending.
+        log_start: the start of the leader's log.
+        sent: time of sending by the leader's clock. Followers return it to the leader.
+    """
+
+    leader_epoch: int
+    session: int
+    batches: tuple[Batch, ...]
+    high_watermark: int
+    log_start: int
+    sent: float = NEVER
+
+
+Answer: TypeAlias = Accepted | Diverging | BeginAt | Fenced
+ToFollower: TypeAlias = Answer | Data

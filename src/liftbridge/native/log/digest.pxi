@@ -1,0 +1,116 @@
+# Digests of messages, which show whether replicas have the same ones. Part of `_log.pyx`.
+#
+# A digest covers what subscribers get of a message: offset, time, subjects, key, value and headers. It does not depend
+# on batches, compression and encryption, so replicas may differ in these.
+
+cdef extern from "native/shared/batch.h" nogil:
+    const char* batch_records(
+        const uint8_t* records, const batch_info* info, int64_t first, int64_t limit, int64_t now,
+        const clock_errors* clock, int64_t bound, record_list* found)
+
+
+cdef struct message_digest:
+    int64_t offset
+    uint64_t digest
+
+
+cdef struct digest_list:
+    message_digest* entries
+    size_t count
+    size_t capacity
+
+
+cdef int digests_add(digest_list* digests, const record_list* found) noexcept nogil:
+    """Append the digests of records. Returns -1 without memory."""
+    cdef size_t i, capacity
+    cdef void* grown
+    if digests.count + found.count > digests.capacity:
+        capacity = 2 * (digests.count + found.count)
+        grown = realloc(digests.entries, capacity * sizeof(message_digest))
+        if grown == NULL:
+            return -1
+        digests.entries = <message_digest*>grown
+        digests.capacity = capacity
+    for i in range(found.count):
+        digests.entries[digests.count].offset = found.refs[i].offset
+        digests.entries[digests.count].digest = c_xxh64(found.refs[i].payload, found.refs[i].payload_len)
+        digests.count += 1
+    return 0
+
+
+def message_digests(Segment segment not None, int64_t first, int64_t limit, size_t max_bytes):
+    """Return the digests of the messages from `first` on and below `limit`, and the offset at which to continue.
+
+    Reads about `max_bytes` of the file. A digest has 16 bytes: the offset and a hash. Expired messages are included.
+    Raises CorruptBatchError, OSError.
+    """
+    cdef window w
+    cdef batch_info info
+    cdef record_list found
+    cdef digest_list digests
+    cdef const uint8_t* batch
+    cdef const uint8_t* records
+    cdef uint64_t position
+    cdef size_t taken = 0
+    cdef int64_t following = first
+    cdef _Bodies bodies = _Bodies(segment.codec)
+    if limit > segment.next_offset:
+        limit = segment.next_offset
+    if segment.holes:
+        limit = segment._readable_until(first, limit)
+    if segment.index_count == 0 or first >= limit:
+        return b"", max(first, limit)
+    memset(&found, 0, sizeof(found))
+    memset(&digests, 0, sizeof(digests))
+    segment._open_window(&w, segment.end, WINDOW_AHEAD, False, bodies)
+    position = segment._begin_at(&w, segment._entry_at(first))
+    try:
+        with nogil:
+            while position < segment.end and following < limit and taken < max_bytes:
+                batch = window_batch(&w, position, &info)
+                if batch == NULL or not window_follows(&w, position, &info):
+                    break
+                if batch_next(&info) > first:
+                    records = window_records(&w, batch, &info)
+                    if records == NULL:
+                        w.bad_at = position
+                        break
+                    found.count = 0
+                    w.reason = batch_records(records, &info, first, limit, INT64_MIN, w.clock, w.bound, &found)
+                    if w.reason != NULL:
+                        w.bad_at = position
+                        break
+                    if digests_add(&digests, &found) < 0:
+                        w.error = ENOMEM
+                        break
+                    following = min(batch_next(&info), limit)
+                    taken += info.length
+                position += info.length
+        if w.reason != NULL or w.error:
+            _raise_for(&w, segment.path)
+        if position >= segment.end:
+            following = limit
+        return PyBytes_FromStringAndSize(<char*>digests.entries, digests.count * sizeof(message_digest)), following
+    finally:
+        free(w.data)
+        free(found.refs)
+        free(digests.entries)
+
+
+def differing(bytes own not None, bytes other not None):
+    """Return the offset and both digests of the messages that are in both lists and differ."""
+    cdef const message_digest* a = <const message_digest*>PyBytes_AS_STRING(own)
+    cdef const message_digest* b = <const message_digest*>PyBytes_AS_STRING(other)
+    cdef size_t i = 0, j = 0, m = len(own) // sizeof(message_digest), n = len(other) // sizeof(message_digest)
+    cdef list found = []
+    while i < m and j < n:
+        if a[i].offset == b[j].offset:
+            if a[i].digest != b[j].digest:
+                found.append((a[i].offset, a[i].digest, b[j].digest))
+            i += 1
+            j += 1
+        elif a[i].offset < b[j].offset:
+            i += 1
+        else:
+            j += 1
+    return found

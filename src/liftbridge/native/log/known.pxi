@@ -1,0 +1,184 @@
+# The ids of the messages in a log (`message_ids.h`), and the numbers of its producers (`producers.h`). Part of
+# `_log.pyx`.
+
+cdef extern from "native/log/message_ids.h" nogil:
+    ctypedef struct message_id:
+        const uint8_t* data
+        size_t length
+
+    ctypedef struct id_table:
+        uint32_t count
+
+    ctypedef struct known_ids:
+        id_table table
+        int64_t window
+        size_t max_bytes
+        uint64_t dropped
+        uint8_t* newest_text
+
+    message_id id_find(const uint8_t* fields, const uint8_t* end)
+    size_t id_memory(const id_table* table)
+    void id_free(id_table* table)
+    int64_t ids_find(const known_ids* ids, const message_id* message, int64_t now)
+    int ids_precede(const known_ids* ids, const message_id* message, int64_t offset)
+    message_id ids_newest(const known_ids* ids, int64_t offset)
+    void ids_truncate(known_ids* ids, int64_t offset)
+    void ids_purge(known_ids* ids, int64_t offset)
+    void ids_expire(known_ids* ids, int64_t now)
+    void ids_note(known_ids* ids, const message_id* message, int64_t offset, int64_t timestamp)
+
+cdef extern from "native/log/producers.h" nogil:
+    ctypedef struct known_producers:
+        uint32_t count
+        int64_t complete_since
+
+    uint64_t PLACE_NUMBER(uint64_t place)
+    uint64_t PLACE_UNACKED(uint64_t place)
+    int64_t producers_find(const known_producers* table, uint64_t producer, uint64_t number)
+    void producers_add(
+        known_producers* table, uint64_t producer, uint64_t number, uint64_t unacked, int64_t offset, int64_t timestamp
+    )
+    void producers_pass(known_producers* table, uint64_t producer, uint64_t number, uint64_t unacked, int64_t now)
+    void producers_truncate(known_producers* table, int64_t offset)
+    void producers_complete_since(known_producers* table, int64_t since)
+    void producers_clear(known_producers* table)
+
+cdef extern from "native/log/known_messages.h" nogil:
+    const char* known_learn(
+        known_ids* ids, known_producers* producers, const uint8_t* records, const batch_info* info
+    )
+
+
+cdef class KnownMessages:
+    """By what a leader recognises messages that are sent again: the ids of the messages that the log got within a
+    window of time, and the numbers of the newest messages of each producer.
+
+    One thread uses it at a time: that of the event loop, or the one that opens or truncates the log.
+    """
+
+    def __cinit__(self):
+        self.ids = calloc(1, sizeof(known_ids))
+        self.producers = calloc(1, sizeof(known_producers))
+        if self.ids == NULL or self.producers == NULL:
+            raise MemoryError
+
+    def __dealloc__(self):
+        if self.ids != NULL:
+            id_free(&(<known_ids*> self.ids).table)
+            free((<known_ids*> self.ids).newest_text)
+            free(self.ids)
+        if self.producers != NULL:
+            producers_clear(<known_producers*> self.producers)
+            free(self.producers)
+
+    def __len__(self):
+        return (<known_ids*> self.ids).table.count
+
+    def configure(self, int64_t window, size_t max_bytes):
+        """Set for how long ids are known, in ns, and the maximum size of the table. 0 forgets all."""
+        cdef known_ids* ids = <known_ids*> self.ids
+        self.window = ids.window = window
+        ids.max_bytes = max_bytes
+        if window == 0:
+            id_free(&ids.table)
+            ids_truncate(ids, 0)
+
+    @property
+    def size(self) -> int:
+        """Bytes of the table."""
+        return id_memory(&(<known_ids*> self.ids).table)
+
+    @property
+    def dropped(self) -> int:
+        """How many ids were forgotten before their time, because the table was full."""
+        return (<known_ids*> self.ids).dropped
+
+    @property
+    def producers_count(self) -> int:
+        """How many producers are known."""
+        return (<known_producers*> self.producers).count
+
+    @property
+    def complete_since(self) -> int:
+        """Since when (ns) the producers of all messages are known. Setting it forgets those that have no later
+        message."""
+        return (<known_producers*> self.producers).complete_since
+
+    @complete_since.setter
+    def complete_since(self, int64_t since):
+        producers_complete_since(<known_producers*> self.producers, since)
+
+    def truncate(self, int64_t offset):
+        """Forget the messages from an offset on, which are removed from the log."""
+        ids_truncate(<known_ids*> self.ids, offset)
+        producers_truncate(<known_producers*> self.producers, offset)
+
+    def purge(self, int64_t offset):
+        """Forget the ids of messages before an offset, which somebody has purged to publish them again."""
+        ids_purge(<known_ids*> self.ids, offset)
+
+    def learn_ids(self, BatchBuilder builder not None, int64_t offset):
+        """Add the ids in a batch of copies, which is about to be appended at an offset, and mark the batch so that
+        followers and later starts learn them too. If the append fails, call `truncate`."""
+        cdef batch_info info
+        if not self.window or not builder.count:
+            return
+        memset(&info, 0, sizeof(info))
+        info.attributes = BATCH_IDS
+        info.base_offset = offset
+        info.count = builder.count
+        info.raw_length = <uint32_t>(builder.length - BATCH_HEADER)
+        learn_known(self, builder.buf + BATCH_HEADER, &info, BATCH_IDS)
+        builder.attributes |= BATCH_IDS
+
+    def expire(self, int64_t now):
+        """Forget the ids whose window is over."""
+        ids_expire(<known_ids*> self.ids, now)
+
+    cdef int64_t find(self, const uint8_t* headers, size_t length, int64_t now) noexcept nogil:
+        cdef message_id found = id_find(headers, headers + length)
+        return ids_find(<known_ids*> self.ids, &found, now) if found.length else NO_ID
+
+    cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil:
+        cdef message_id wanted
+        wanted.data = data
+        wanted.length = length
+        return ids_precede(<known_ids*> self.ids, &wanted, offset)
+
+    cdef const uint8_t* newest(self, int64_t offset, size_t* length) noexcept nogil:
+        cdef message_id found = ids_newest(<known_ids*> self.ids, offset)
+        length[0] = found.length
+        return found.data
+
+    cdef void add(self, const uint8_t* headers, size_t length, int64_t offset, int64_t timestamp) noexcept nogil:
+        cdef message_id found = id_find(headers, headers + length)
+        ids_note(<known_ids*> self.ids, &found, offset, timestamp)
+
+    cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil:
+        return producers_find(<known_producers*> self.producers, producer, number)
+
+    cdef bint knows_since(self, int64_t time) noexcept nogil:
+        return time >= (<known_producers*> self.producers).complete_since
+
+    cdef void add_number(self, uint64_t producer, uint64_t place, int64_t offset, int64_t timestamp) noexcept nogil:
+        producers_add(
+            <known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), offset, timestamp,
+        )
+
+    cdef void pass_number(self, uint64_t producer, uint64_t place, int64_t now) noexcept nogil:
+        producers_pass(<known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), now)
+
+
+cdef int learn_known(KnownMessages known, const uint8_t* records, const batch_info* info, uint16_t kinds) except -1:
+    """Add the ids and the numbers of a checked batch behind those that are known, as far as `kinds` has their
+    attributes. Raises ValueError if it is invalid."""
+    cdef const char* reason
+    cdef known_ids* ids = <known_ids*> known.ids if info.attributes & kinds & BATCH_IDS else NULL
+    cdef known_producers* producers = NULL
+    if info.attributes & kinds & BATCH_NUMBERS:
+        producers = <known_producers*> known.producers
+    with nogil:
+        reason = known_learn(ids, producers, records, info)
+    if reason != NULL:
+        raise ValueError(reason.decode())
+    return 0

@@ -1,0 +1,380 @@
+/*
+ * The ids of the newest messages of a partition, by which its leader recognises a message that is sent again.
+ *
+ * An id is the value of the header `Nats-Msg-Id`. Of each one, the table has two hashes and the offset of its message.
+ * Entries are in the order of offsets, in chunks of memory that are allocated and freed one by one. Buckets lead to
+ * them, and each entry leads to the one before it in its bucket. The number of buckets grows by one at a time (linear
+ * hashing). So no message waits for a large table to be copied.
+ *
+ * Invariants:
+ *
+ * - Offsets rise from entry to entry.
+ * - A link leads to an older entry. One to an entry that was removed at the old end stays, and ends its list: the entry
+ *   has left the range of numbers that are in the table.
+ */
+#ifndef LIFTBRIDGE_MESSAGE_IDS_H
+#define LIFTBRIDGE_MESSAGE_IDS_H
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "../shared/batch.h"
+
+#define ID_HEADER "Nats-Msg-Id"
+#define ID_HEADER_LENGTH (sizeof(ID_HEADER) - 1)
+
+/* ---- the header ---- */
+
+typedef struct {
+    const uint8_t *data;
+    size_t length; /* 0 for none */
+} message_id;
+
+/* Reads a field of protobuf with a length. Returns the position behind it, or NULL. Skips other fields, with no data. */
+static inline const uint8_t *text_read(const uint8_t *p, const uint8_t *end, uint64_t *tag, message_id *text)
+{
+    uint64_t value;
+    text->data = NULL;
+    text->length = 0;
+    if ((p = varint_read(p, end, tag)) == NULL)
+        return NULL;
+    switch (*tag & 7) {
+    case 0:
+        return varint_read(p, end, &value);
+    case 1:
+        return end - p < 8 ? NULL : p + 8;
+    case 2:
+        if ((p = varint_read(p, end, &value)) == NULL || value > (uint64_t)(end - p))
+            return NULL;
+        text->data = p;
+        text->length = (size_t)value;
+        return p + value;
+    case 5:
+        return end - p < 4 ? NULL : p + 4;
+    }
+    return NULL;
+}
+
+/* Finds the id in the fields of a stored message. As in any map of protobuf, the last entry of a name counts. */
+static message_id id_find(const uint8_t *p, const uint8_t *end)
+{
+    message_id found = {NULL, 0}, entry, text, name, value;
+    uint64_t tag;
+    while (p < end && (p = text_read(p, end, &tag, &entry)) != NULL) {
+        if (tag != TAG_HEADERS || entry.length <= ID_HEADER_LENGTH)
+            continue;
+        const uint8_t *inner = entry.data, *stop = entry.data + entry.length;
+        name.length = value.length = 0;
+        while (inner < stop && (inner = text_read(inner, stop, &tag, &text)) != NULL) {
+            if (tag == 0x0A)
+                name = text;
+            else if (tag == 0x12)
+                value = text;
+        }
+        if (name.length == ID_HEADER_LENGTH && memcmp(name.data, ID_HEADER, ID_HEADER_LENGTH) == 0)
+            found = value;
+    }
+    return found;
+}
+
+/* ---- the table ---- */
+
+#define ID_CHUNK_BITS 10
+#define ID_CHUNK (1u << ID_CHUNK_BITS) /* entries, 32 KiB */
+#define ID_FIRST_BUCKETS 64u
+
+typedef struct {
+    uint64_t hash;
+    int64_t offset, timestamp;
+    uint32_t crc;
+    uint32_t before; /* number of the entry before it in its bucket */
+} id_entry;
+
+/*
+ * Entries have numbers, which continue at 0 after the last one of 32 bits. The first `first` ones are removed. Chunk
+ * number n is in `chunks[n & (chunk_slots - 1)]`.
+ */
+typedef struct {
+    id_entry **chunks;
+    uint32_t *buckets; /* the newest entry of each */
+    uint32_t chunk_slots, bucket_slots;
+    uint32_t level, split; /* there are level + split buckets; those below `split` were split already */
+    uint32_t first, count;
+} id_table;
+
+static inline id_entry *id_at(const id_table *table, uint32_t number)
+{
+    return &table->chunks[(number >> ID_CHUNK_BITS) & (table->chunk_slots - 1)][number & (ID_CHUNK - 1)];
+}
+
+static inline uint32_t *id_bucket(const id_table *table, uint64_t hash)
+{
+    uint32_t at = (uint32_t)hash & (table->level - 1);
+    return &table->buckets[at < table->split ? (uint32_t)hash & (2 * table->level - 1) : at];
+}
+
+/* Whether a link from an entry, or from a bucket (`below` is the count then), leads to one in the table. */
+static inline int id_link(const id_table *table, uint32_t link, uint32_t below)
+{
+    return link - table->first < below;
+}
+
+static size_t id_memory(const id_table *table)
+{
+    size_t chunks = table->count ? (table->count + ID_CHUNK - 1) / ID_CHUNK : 0;
+    return chunks * ID_CHUNK * sizeof(id_entry) + table->bucket_slots * sizeof(uint32_t);
+}
+
+static void id_free(id_table *table)
+{
+    for (uint32_t i = 0; i < table->chunk_slots; i++)
+        free(table->chunks[i]);
+    free(table->chunks);
+    free(table->buckets);
+    memset(table, 0, sizeof *table);
+}
+
+static const id_entry *id_lookup(const id_table *table, uint64_t hash, uint32_t crc)
+{
+    if (table->count == 0)
+        return NULL;
+    uint32_t at = *id_bucket(table, hash), below = table->count;
+    while (id_link(table, at, below)) {
+        const id_entry *entry = id_at(table, at);
+        if (entry->hash == hash && entry->crc == crc)
+            return entry;
+        below = at - table->first;
+        at = entry->before;
+    }
+    return NULL;
+}
+
+/* Moves the entries of one bucket to two. */
+static int id_split(id_table *table)
+{
+    uint32_t buckets = table->level + table->split;
+    if (buckets == table->bucket_slots) {
+        uint32_t *grown = realloc(table->buckets, 2 * (size_t)buckets * sizeof *grown);
+        if (grown == NULL)
+            return -1;
+        table->buckets = grown;
+        table->bucket_slots = 2 * buckets;
+    }
+    uint32_t removed = table->first - 1; /* a link that ends a list */
+    uint32_t *lower = &table->buckets[table->split], *upper = &table->buckets[buckets];
+    uint32_t at = *lower, below = table->count;
+    *lower = *upper = removed;
+    while (id_link(table, at, below)) {
+        id_entry *entry = id_at(table, at);
+        uint32_t **last = (uint32_t)entry->hash & table->level ? &upper : &lower;
+        **last = at;
+        *last = &entry->before;
+        below = at - table->first;
+        at = entry->before;
+        **last = removed;
+    }
+    if (++table->split == table->level) {
+        table->level *= 2;
+        table->split = 0;
+    }
+    return 0;
+}
+
+static int id_begin(id_table *table)
+{
+    table->chunks = calloc(1, sizeof *table->chunks);
+    table->buckets = malloc(ID_FIRST_BUCKETS * sizeof *table->buckets);
+    if (table->chunks == NULL || table->buckets == NULL) {
+        free(table->chunks);
+        free(table->buckets);
+        memset(table, 0, sizeof *table);
+        return -1;
+    }
+    table->chunk_slots = 1;
+    table->bucket_slots = table->level = ID_FIRST_BUCKETS;
+    memset(table->buckets, 0xFF, ID_FIRST_BUCKETS * sizeof *table->buckets); /* the number before the first one */
+    return 0;
+}
+
+/* Makes sure that the entry after the last one has a chunk. */
+static int id_chunk(id_table *table)
+{
+    uint32_t number = table->first + table->count, from = table->first >> ID_CHUNK_BITS;
+    uint32_t wanted = (number >> ID_CHUNK_BITS) - from + 1; /* both count modulo 2^22, and fewer are in use */
+    wanted &= (1u << (32 - ID_CHUNK_BITS)) - 1;
+    if (wanted > table->chunk_slots) {
+        uint32_t slots = 2 * table->chunk_slots;
+        id_entry **grown = calloc(slots, sizeof *grown);
+        if (grown == NULL)
+            return -1;
+        for (uint32_t i = 0; i < table->chunk_slots; i++)
+            grown[(from + i) & (slots - 1)] = table->chunks[(from + i) & (table->chunk_slots - 1)];
+        free(table->chunks);
+        table->chunks = grown;
+        table->chunk_slots = slots;
+    }
+    id_entry **chunk = &table->chunks[(number >> ID_CHUNK_BITS) & (table->chunk_slots - 1)];
+    if (*chunk == NULL)
+        *chunk = malloc(ID_CHUNK * sizeof **chunk);
+    return *chunk == NULL ? -1 : 0;
+}
+
+static void id_release(id_table *table, uint32_t number)
+{
+    id_entry **chunk = &table->chunks[(number >> ID_CHUNK_BITS) & (table->chunk_slots - 1)];
+    free(*chunk);
+    *chunk = NULL;
+}
+
+/* Removes the oldest entry. */
+static void id_forget_first(id_table *table)
+{
+    uint32_t gone = table->first++;
+    if (--table->count == 0)
+        id_free(table);
+    else if ((table->first & (ID_CHUNK - 1)) == 0)
+        id_release(table, gone);
+}
+
+/* Removes the newest entry. It is the newest of its bucket, too. */
+static void id_forget_last(id_table *table)
+{
+    uint32_t last = table->first + table->count - 1;
+    const id_entry *entry = id_at(table, last);
+    *id_bucket(table, entry->hash) = entry->before;
+    if (--table->count == 0)
+        id_free(table);
+    else if ((last & (ID_CHUNK - 1)) == 0)
+        id_release(table, last);
+}
+
+/* Adds the newest entry. Returns -1 without memory. */
+static int id_add(id_table *table, uint64_t hash, uint32_t crc, int64_t offset, int64_t timestamp)
+{
+    if (table->level == 0 && id_begin(table) < 0)
+        return -1;
+    if (id_chunk(table) < 0 || (table->count >= table->level + table->split && id_split(table) < 0))
+        return -1;
+    uint32_t number = table->first + table->count++;
+    uint32_t *bucket = id_bucket(table, hash);
+    *id_at(table, number) = (id_entry){hash, offset, timestamp, crc, *bucket};
+    *bucket = number;
+    return 0;
+}
+
+/* ---- the ids of a partition ---- */
+
+#define ID_TEXT 256u /* so much of the newest id is kept, to name it to publishers who expect another one */
+
+typedef struct {
+    id_table table;
+    int64_t window;   /* how long an id is known, in ns; 0 for not at all */
+    size_t max_bytes; /* of the table */
+    uint64_t dropped; /* ids that were forgotten before their time */
+    id_entry gone;    /* the one that left the table last at its old end; it may become the newest again */
+    /* The newest id, which stays after its window: */
+    uint64_t newest_hash;
+    uint32_t newest_crc;
+    int64_t behind_newest; /* offset + 1 of its message; 0 for none */
+    uint8_t *newest_text;  /* of ID_TEXT bytes, or NULL */
+    size_t newest_length;  /* of the text; 0 when it is unknown, as after a truncation */
+} known_ids;
+
+static inline uint32_t id_crc(const message_id *id) { return crc32c_any(0, id->data, id->length); }
+
+/* The offset of the message with an id that was stored within the window before `now`, or -1. */
+static int64_t ids_find(const known_ids *ids, const message_id *id, int64_t now)
+{
+    const id_entry *entry = id_lookup(&ids->table, xxh64(id->data, id->length), id_crc(id));
+    return entry == NULL || now - entry->timestamp >= ids->window ? -1 : entry->offset;
+}
+
+/* Whether the message before an offset has this id. */
+static int ids_precede(const known_ids *ids, const message_id *id, int64_t offset)
+{
+    return offset > 0 && ids->behind_newest == offset && ids->newest_hash == xxh64(id->data, id->length) &&
+           ids->newest_crc == id_crc(id);
+}
+
+/* The beginning of the id of the message before an offset, as far as it is known. */
+static message_id ids_newest(const known_ids *ids, int64_t offset)
+{
+    message_id newest = {ids->newest_text, ids->behind_newest == offset ? ids->newest_length : 0};
+    return newest;
+}
+
+static void ids_set_newest(known_ids *ids, uint64_t hash, uint32_t crc, int64_t offset)
+{
+    ids->newest_hash = hash;
+    ids->newest_crc = crc;
+    ids->behind_newest = offset + 1;
+    ids->newest_length = 0;
+}
+
+static void ids_keep_text(known_ids *ids, const message_id *id)
+{
+    if (ids->newest_text == NULL && (ids->newest_text = malloc(ID_TEXT)) == NULL)
+        return;
+    ids->newest_length = id->length < ID_TEXT ? id->length : ID_TEXT;
+    memcpy(ids->newest_text, id->data, ids->newest_length);
+}
+
+/* Forgets the ids of messages from an offset on. */
+static void ids_truncate(known_ids *ids, int64_t offset)
+{
+    id_table *table = &ids->table;
+    if (ids->behind_newest <= offset)
+        return;
+    while (table->count && id_at(table, table->first + table->count - 1)->offset >= offset)
+        id_forget_last(table);
+    if (table->count) {
+        const id_entry *last = id_at(table, table->first + table->count - 1);
+        ids_set_newest(ids, last->hash, last->crc, last->offset);
+    } else if (ids->gone.offset < offset) {
+        ids_set_newest(ids, ids->gone.hash, ids->gone.crc, ids->gone.offset);
+    } else {
+        ids_set_newest(ids, 0, 0, -1);
+    }
+}
+
+static void ids_forget_first(known_ids *ids)
+{
+    ids->gone = *id_at(&ids->table, ids->table.first);
+    id_forget_first(&ids->table);
+}
+
+/* Forgets the ids of messages before an offset. The newest id stays. */
+static void ids_purge(known_ids *ids, int64_t offset)
+{
+    id_table *table = &ids->table;
+    while (table->count && id_at(table, table->first)->offset < offset)
+        ids_forget_first(ids);
+}
+
+/* Forgets the ids whose window is over at `now`. */
+static void ids_expire(known_ids *ids, int64_t now)
+{
+    id_table *table = &ids->table;
+    while (table->count && now - id_at(table, table->first)->timestamp >= ids->window)
+        ids_forget_first(ids);
+}
+
+/* Notes the id of a message behind all others. Without memory for it, the oldest ids are forgotten. */
+static void ids_note(known_ids *ids, const message_id *id, int64_t offset, int64_t timestamp)
+{
+    id_table *table = &ids->table;
+    uint64_t hash = xxh64(id->data, id->length);
+    uint32_t crc = id_crc(id);
+    ids_truncate(ids, offset);
+    ids_expire(ids, timestamp);
+    while (table->count && id_memory(table) > ids->max_bytes) {
+        ids_forget_first(ids);
+        ids->dropped++;
+    }
+    if (id_add(table, hash, crc, offset, timestamp) < 0)
+        ids->dropped++;
+    ids_set_newest(ids, hash, crc, offset);
+    ids_keep_text(ids, id);
+}
+
+#endif

@@ -1,0 +1,120 @@
+# Makes and reads the summaries of subjects and keys. Part of `_log.pyx`; `native/log/summary.h` has their format.
+
+cdef extern from "native/log/summary.h" nogil:
+    ctypedef struct summary_block:
+        uint8_t* bytes
+
+    ctypedef struct block_ref:
+        int64_t next_offset
+
+    void block_begin(summary_block* block)
+    bint block_add_batch(summary_block* block, const uint8_t* records, const batch_info* info)
+    bint block_is_full(const summary_block* block)
+    size_t block_finish(summary_block* block, int64_t next_offset)
+    const uint8_t* block_read(const uint8_t* p, const uint8_t* end, block_ref* block)
+    bint block_admits(const block_ref* block, const filter_rules* rules)
+
+
+cdef size_t first_entry_from(Segment segment, uint64_t position) noexcept:
+    """Return the first index entry at or after a position, or the number of entries."""
+    cdef size_t low = 0, high = segment.index_count, middle
+    while low < high:
+        middle = (low + high) // 2
+        if segment.index[middle].position < position:
+            low = middle + 1
+        else:
+            high = middle
+    return low
+
+
+def chunk_at(Segment segment not None, int64_t offset, uint64_t size):
+    """Return the chunk of a segment with an offset: its number, its first offset and position, and those after it.
+
+    Chunk n begins at the first index entry from byte n * `size` on. The segment has a batch, and no holes.
+    """
+    assert segment.index_count and not segment.holes
+    cdef uint64_t number = segment.index[segment._entry_at(offset)].position // size
+    cdef size_t first = first_entry_from(segment, number * size)
+    cdef size_t following = first_entry_from(segment, (number + 1) * size)
+    cdef bint is_last = following == segment.index_count
+    return (
+        number,
+        segment.base_offset + (segment.index[first].relative if first else 0),
+        segment.index[first].position,
+        segment.next_offset if is_last else segment.base_offset + segment.index[following].relative,
+        segment.end if is_last else segment.index[following].position,
+    )
+
+
+def summarise(Segment segment not None, uint64_t position, uint64_t stop):
+    """Return the summary of the batches of a chunk, by its positions. Raises CorruptBatchError, OSError."""
+    cdef window w
+    cdef batch_info info
+    cdef const uint8_t* batch
+    cdef const uint8_t* records
+    cdef size_t entry = first_entry_from(segment, position), size
+    cdef _Bodies bodies = _Bodies(segment.codec)
+    cdef list blocks = []
+    if entry == segment.index_count or stop > segment.end:
+        raise ValueError(f"{segment.path} has no batches from byte {position} to {stop}")
+    cdef summary_block* block = <summary_block*>malloc(sizeof(summary_block))
+    if block == NULL:
+        raise MemoryError
+    segment._open_window(&w, stop, WINDOW_AHEAD, False, bodies)
+    position = segment._begin_at(&w, entry)
+    try:
+        block_begin(block)
+        while position < stop:
+            with nogil:
+                # An opened body is freed before the next one, because a few stored bytes can become very many.
+                records = NULL
+                while position < stop and not block_is_full(block):
+                    batch = window_batch(&w, position, &info)
+                    if batch == NULL or not window_follows(&w, position, &info):
+                        records = NULL
+                        break
+                    w.bad_at = position
+                    records = window_records(&w, batch, &info)
+                    if records != NULL and not block_add_batch(block, records, &info):
+                        records = window_bad(&w, position, b"a record in it is malformed")
+                    position += info.length
+                    if records != batch + BATCH_HEADER:
+                        break
+            if records == NULL:
+                _raise_for(&w, segment.path)
+            bodies.opened.clear()
+            if position >= stop or block_is_full(block):
+                with nogil:
+                    size = block_finish(block, batch_next(&info))
+                    block_begin(block)
+                blocks.append(PyBytes_FromStringAndSize(<char*>block.bytes, size))
+        return b"".join(blocks)
+    finally:
+        free(block)
+        free(w.data)
+
+
+def admitted_ranges(const uint8_t[::1] summary not None, int64_t first, FilterRules only not None):
+    """Return the ranges of offsets in which records may pass a filter: pairs of the first one and that after the last.
+
+    `first` is the first offset of the chunk. Raises ValueError if these bytes are no summary.
+    """
+    cdef const uint8_t* p = &summary[0] if summary.shape[0] else NULL
+    cdef const uint8_t* end = p + summary.shape[0]
+    cdef block_ref block
+    cdef bint admitted = False
+    cdef list ranges = []
+    while p != end:
+        with nogil:
+            while p != end:
+                p = block_read(p, end, &block)
+                if p == NULL or block.next_offset < first:
+                    raise ValueError("a block of the summary is malformed")
+                admitted = block_admits(&block, &only.rules)
+                if admitted:
+                    break
+                first = block.next_offset
+        if admitted:
+            ranges.append((first, block.next_offset))
+            first = block.next_offset
+    return ranges

@@ -1,0 +1,72 @@
+# Syncs of files in a thread without the GIL. Part of `_log.pyx`.
+#
+# A thread of Python would have to wait for the GIL twice, which takes longer than a sync on a fast disk.
+
+cdef extern from "native/log/sync.h" nogil:
+    ctypedef struct sync_file:
+        int fd
+        int error
+
+    ctypedef struct sync_job:
+        size_t count
+        sync_file* files
+
+    int sync_start(int jobs, int results)
+
+
+cdef class SyncThread:
+    """Syncs one list of files at a time (`native/log/sync.h`).
+
+    `fileno()` becomes readable when the sync that `begin` has started is over. Then `end` returns the results.
+    Raises OSError if no thread or no file descriptor is available.
+    """
+
+    cdef int jobs     # written to
+    cdef int results  # read from
+
+    def __cinit__(self):
+        cdef int failed
+        self.jobs = self.results = -1
+        begins, self.jobs = os.pipe()
+        self.results, ends = os.pipe()
+        failed = sync_start(begins, ends)
+        if failed:
+            os.close(begins)
+            os.close(ends)
+            raise OSError(failed, os.strerror(failed))
+
+    def __dealloc__(self):
+        # The thread ends when its pipe is closed.
+        if self.jobs >= 0:
+            close(self.jobs)
+        if self.results >= 0:
+            close(self.results)
+
+    def fileno(self) -> int:
+        return self.results
+
+    def begin(self, list descriptors not None) -> None:
+        """Sync files, which must stay open until `end`."""
+        cdef size_t i, count = len(descriptors)
+        cdef sync_job* job = <sync_job*> calloc(1, sizeof(sync_job) + count * sizeof(sync_file))
+        if job == NULL:
+            raise MemoryError
+        try:
+            job.count = count
+            for i in range(count):
+                job.files[i].fd = descriptors[i]
+            os.write(self.jobs, (<char*> &job)[:sizeof(job)])
+        except BaseException:
+            free(job)
+            raise
+
+    def end(self) -> list:
+        """Wait for the sync, and return 0 or the errno for each file."""
+        cdef sync_job* job = NULL
+        cdef bytes pointer = os.read(self.results, sizeof(job))
+        assert len(pointer) == sizeof(job), "the thread has ended"
+        memcpy(&job, PyBytes_AS_STRING(pointer), sizeof(job))
+        try:
+            return [job.files[i].error for i in range(job.count)]
+        finally:
+            free(job)

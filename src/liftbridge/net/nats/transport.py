@@ -1,0 +1,422 @@
+"""Opens connections to NATS servers: nats-py performs the handshake, on a `SocketConnection`.
+
+nats-py implements the handshake: INFO, TLS, user and password, tokens, NKeys and JWT credentials. After it,
+the connection is a stream of bytes, which the data path has to read in C, in large pieces, without a task or
+an object per message. So nats-py runs only for the handshake, through the bridge to asyncio. Its transport is
+replaced by one of ours, and its read loop, pinger and flusher do nothing. `open_connection` returns
+the connection, and the information that the server has sent.
+
+Invariants:
+* When `open_connection` returns or raises, no asyncio task of nats-py is left.
+* If TLS is requested, nothing is sent in clear text, above all no password, even if somebody on the way has
+  removed the server's offer of TLS.
+* Bytes that arrived in clear text are never treated as TLS data. If there are any when TLS begins, the
+  connection ends.
+* nats-py never sees a URL with a password, so its error messages cannot reveal one.
+* An error says in words why a server cannot be used (`_why`), never just by a type or an empty text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import os
+import socket
+import ssl
+import sys
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+from urllib.parse import ParseResult, unquote, urlsplit
+
+import nats.errors
+import trio
+from nats.aio.client import Client
+from nats.aio.transport import Transport
+
+from liftbridge.net.nats import asyncio_bridge
+from liftbridge.net.nats.credentials import read_credentials
+from liftbridge.net.sockets import SocketConnection, Turn
+
+if sys.version_info < (3, 11):
+    from exceptiongroup import BaseExceptionGroup
+
+MAX_INFO_BYTES = 1 << 20
+MAX_WORDS_BYTES = 500
+NEXT_SERVER_SECONDS = 1.0
+
+_CLOSED = "the server closed the connection during the handshake"
+_CLOSED_AFTER_TLS = (
+    "the server closed the connection after the TLS handshake; if it wants a client certificate, "
+    "set nats.tls.cert and nats.tls.key"
+)
+
+
+class NatsConnectError(Exception):
+    """None of the servers could be reached or accepted the login. `failures` has the reason for each."""
+
+    def __init__(self, failures: Sequence[str]) -> None:
+        super().__init__("; ".join(failures))
+        self.failures = failures
+
+
+@dataclass(frozen=True)
+class NatsCredentials:
+    """The login for NATS. Empty strings are not used.
+
+    `credentials` is the path of a credentials file (JWT and NKey seed). If nothing is set here, the user and
+    password or the token in the server's URL (percent-encoded) are used. With `tls`, only servers that offer
+    TLS are used. With `tls_first`, TLS starts before the server's greeting, as `handshake_first` requires.
+    """
+
+    user: str = ""
+    password: str = field(default="", repr=False)
+    token: str = field(default="", repr=False)
+    credentials: str = ""
+    tls: ssl.SSLContext | None = None
+    tls_first: bool = False
+
+
+@dataclass(frozen=True)
+class NatsAddress:
+    """A NATS server: its URL, and the name in its certificate if that differs from the host in the URL."""
+
+    url: str
+    tls_name: str = ""
+
+    def __str__(self) -> str:
+        return without_secrets(self.url)
+
+
+@dataclass
+class OpenConnection:
+    """A NATS connection after the handshake.
+
+    `address` is that of the other side. `early` is the data that the server sent after its part of the
+    handshake. `wants_login` says whether its greeting asked for a login; later, every server with users does.
+    """
+
+    stream: SocketConnection
+    address: NatsAddress
+    early: bytes
+    server_info: dict[str, Any]
+    wants_login: bool
+
+
+class TrioTransport(Transport):
+    """The transport for nats-py. Its methods are called from asyncio; its I/O is Trio's."""
+
+    def __init__(self, turn: Turn) -> None:
+        self._turn = turn
+        self.stream: SocketConnection | None = None
+        self.buffered = bytearray()
+        self._greeted = False
+        self._outgoing: list[bytes] = []
+        self._timeout = 0.0
+
+    async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: float) -> None:
+        self._timeout = connect_timeout
+
+        async def open_stream() -> None:
+            with fail_after(connect_timeout):
+                self.stream = await SocketConnection.connect(uri.hostname or "", uri.port or 4222, self._turn)
+
+        await asyncio_bridge.BRIDGE.call_trio(open_stream)
+
+    async def connect_tls(
+        self, uri: str | ParseResult, ssl_context: ssl.SSLContext, buffer_size: int, connect_timeout: float
+    ) -> None:
+        if self.buffered:
+            # An attacker on the network may have sent this. Or it is the server's reason for closing the
+            # connection, so it is shown.
+            raise ConnectionError(
+                f"the server sent more than its greeting before TLS began: {bytes(self.buffered[:200])!r}"
+            )
+        hostname = uri if isinstance(uri, str) else uri.hostname
+
+        async def handshake() -> None:
+            assert self.stream is not None
+            with fail_after(connect_timeout):
+                await self.stream.start_tls(ssl_context, hostname or "")
+
+        await asyncio_bridge.BRIDGE.call_trio(handshake)
+
+    def write(self, payload: bytes) -> None:
+        self._outgoing.append(bytes(payload))
+
+    def writelines(self, payload: list[bytes]) -> None:
+        self._outgoing.extend(payload)
+
+    async def drain(self) -> None:
+        async def send() -> None:
+            assert self.stream is not None
+            self.stream.output.write(b"".join(self._outgoing))
+            self._outgoing.clear()
+
+        await asyncio_bridge.BRIDGE.call_trio(send)
+
+    async def read(self, buffer_size: int) -> bytes:
+        raise AssertionError("nats-py reads by line during the handshake, and not at all afterwards")
+
+    async def readline(self) -> bytes:
+        async def receive() -> None:
+            assert self.stream is not None
+            while b"\n" not in self.buffered:
+                if len(self.buffered) > MAX_INFO_BYTES:
+                    raise ConnectionError("the server sent no line end; it does not speak NATS")
+                data = b""
+                with fail_after(self._timeout), contextlib.suppress(ConnectionError):
+                    data = await self.stream.receive()
+                if not data:
+                    raise ConnectionError(_CLOSED if self.stream.session is None else _CLOSED_AFTER_TLS)
+                self.buffered += data
+
+        await asyncio_bridge.BRIDGE.call_trio(receive)
+        end = self.buffered.index(b"\n") + 1
+        line = bytes(self.buffered[:end])
+        del self.buffered[:end]
+        if not self._greeted and not line.startswith(b"INFO "):
+            raise ConnectionError(f"this is not a NATS server: it sends {line[:200]!r}")
+        self._greeted = True
+        return line
+
+    async def wait_closed(self) -> None:
+        """Nothing to wait for: `open_connection` closes the stream if it owns it."""
+
+    def close(self) -> None:
+        """See `wait_closed`."""
+
+    def at_eof(self) -> bool:
+        return False
+
+    def __bool__(self) -> bool:
+        return self.stream is not None
+
+
+class HandshakeClient(Client):
+    """nats-py's client, reduced to the handshake. With `tls_wanted`, it requires TLS."""
+
+    def __init__(self, turn: Turn, *, tls_wanted: bool) -> None:
+        super().__init__()
+        self._turn = turn
+        self._tls_wanted = tls_wanted
+
+    async def _process_info(self, info: Any, initial_connection: bool = False) -> None:
+        if not isinstance(info, dict):
+            raise nats.errors.Error("the server's INFO is not a JSON object")
+        if self._tls_wanted and not info.get("tls_required"):
+            if not info.get("tls_available"):
+                raise nats.errors.Error(
+                    "the server offers no TLS, and TLS is configured; nothing was sent to it"
+                )
+            info["tls_required"] = True  # nats-py uses TLS only for this reason
+
+    async def _select_next_server(self) -> None:
+        """Try the only server once. nats-py would try twice and then report no cause."""
+        server = self._server_pool[0]
+        self._transport = TrioTransport(self._turn)
+        await self._transport.connect(server.uri, 0, self.options["connect_timeout"])
+        self._current_server = server
+
+    async def _read_loop(self) -> None:
+        """The caller reads."""
+
+    async def _ping_interval(self) -> None:
+        """The caller sends PINGs."""
+
+    async def _flusher(self) -> None:
+        """The caller writes."""
+
+
+@contextlib.contextmanager
+def fail_after(seconds: float) -> Iterator[None]:
+    """`trio.fail_after` with asyncio's exception, which nats-py expects."""
+    try:
+        with trio.fail_after(seconds):
+            yield
+    except trio.TooSlowError:
+        raise asyncio.TimeoutError("no answer in time") from None
+
+
+async def open_connection(
+    servers: Sequence[NatsAddress],
+    name: str,
+    credentials: NatsCredentials,
+    connect_timeout: float,
+    *,
+    echo: bool = True,
+    turn: Turn | None = None,
+) -> OpenConnection:
+    """Connect to the first of `servers` that answers.
+
+    Tries them in their order. A server that has not answered after NEXT_SERVER_SECONDS does not delay the
+    next one, because NATS delivers nothing meanwhile.
+
+    Must run inside `bridge.BRIDGE.opened()`. `name` is shown in NATS monitoring. `connect_timeout` is in
+    seconds and applies to each step of the handshake. `echo`: whether the connection receives what it
+    publishes itself. `turn`: the read cycles, if other connections share them. Raises NatsConnectError if no
+    server accepts the connection.
+    """
+    failures: dict[int, str] = {}
+    found: list[OpenConnection] = []
+
+    async def attempt(number: int, over: trio.Event) -> None:
+        server = servers[number]
+        try:
+            opened = await _open_one(server, name, credentials, connect_timeout, echo, turn or Turn())
+        except Exception as error:  # if the other side speaks another protocol, nats-py can raise anything
+            failures[number] = f"{server}: {_why(error, connect_timeout)}"
+        else:
+            if found:
+                opened.stream.close()
+            else:
+                found.append(opened)
+                attempts.cancel_scope.cancel()
+        over.set()
+
+    try:
+        async with trio.open_nursery() as attempts:
+            for number in range(len(servers)):
+                over = trio.Event()
+                attempts.start_soon(attempt, number, over)
+                with trio.move_on_after(NEXT_SERVER_SECONDS):
+                    await over.wait()
+    except BaseException:
+        for opened in found:
+            opened.stream.close()
+        raise
+    if found:
+        return found[0]
+    raise NatsConnectError([failures[number] for number in sorted(failures)])
+
+
+def _why(error: BaseException, timeout: float) -> str:
+    """Describe why a connection could not be made. `timeout` is in seconds."""
+    if isinstance(error.__cause__, BaseExceptionGroup):  # Trio has tried each address of the host
+        return ", ".join(dict.fromkeys(_why(each, timeout) for each in error.__cause__.exceptions))
+    if isinstance(error, socket.gaierror):
+        return f"unknown host: {error.strerror}"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS fails: {error}"
+    if isinstance(error, OSError) and error.errno and not error.filename:
+        return os.strerror(error.errno)
+    if isinstance(error, (asyncio.TimeoutError, TimeoutError)):
+        return f"no answer within {timeout:g} s"
+    return _words(str(error).encode()) or type(error).__name__
+
+
+def _words(said: bytes) -> str:
+    """Return the text of an error of NATS or nats-py, with the remedy if it is known."""
+    text = said[:MAX_WORDS_BYTES].decode("utf-8", "backslashreplace").strip().removeprefix("nats: ")
+    if text.startswith("'") and text.endswith("'"):
+        text = text[1:-1]
+    if "authorization violation" in text.lower():
+        text += "; check the user and password, the token or the credentials file"
+    return text
+
+
+async def _open_one(
+    server: NatsAddress,
+    name: str,
+    credentials: NatsCredentials,
+    connect_timeout: float,
+    echo: bool,
+    turn: Turn,
+) -> OpenConnection:
+    tls_wanted = credentials.tls is not None or server.url.startswith("tls://")
+    client = HandshakeClient(turn, tls_wanted=tls_wanted and not credentials.tls_first)
+    credentials = login(server.url, credentials)
+    signed = (
+        await trio.to_thread.run_sync(read_credentials, credentials.credentials)
+        if credentials.credentials
+        else None
+    )
+
+    async def ignore(error: Exception) -> None:
+        """nats-py reports errors here that it also raises."""
+
+    failed = True
+    try:
+        connect: Callable[[], Coroutine[Any, Any, None]] = partial(
+            client.connect,
+            servers=[without_secrets(server.url)],
+            name=name,
+            allow_reconnect=False,
+            max_reconnect_attempts=1,
+            reconnect_time_wait=0,
+            connect_timeout=connect_timeout,  # type: ignore[arg-type]  # it may be a fraction
+            error_cb=ignore,
+            user=credentials.user or None,
+            password=credentials.password or None,
+            token=credentials.token or None,
+            user_credentials=signed,
+            tls=credentials.tls,
+            tls_handshake_first=credentials.tls_first,
+            tls_hostname=server.tls_name or None,
+            no_echo=not echo,
+        )
+        await asyncio_bridge.BRIDGE.call_asyncio(connect)
+        if not client.is_connected:
+            # The answer to nats-py's PING is still to come. It must not count as the answer to a later one.
+            raise ConnectionError("the server did not answer PING with PONG")
+        failed = False
+    finally:
+        transport = client._transport
+        if failed and isinstance(transport, TrioTransport) and transport.stream is not None:
+            transport.stream.close()
+    assert isinstance(transport, TrioTransport)
+    stream = transport.stream
+    assert stream is not None, "nats-py connected without a stream"
+    return OpenConnection(
+        stream=stream,
+        address=server,
+        early=bytes(transport.buffered),
+        server_info=dict(client._server_info),
+        wants_login=bool(client._server_info.get("auth_required") or client._server_info.get("tls_verify")),
+    )
+
+
+def login(url: str, credentials: NatsCredentials) -> NatsCredentials:
+    """Return the credentials for a server: the configured ones, or those in its URL."""
+    parts = urlsplit(url)
+    if parts.username is None or credentials.user or credentials.token or credentials.credentials:
+        return credentials
+    if parts.password is None:
+        return replace(credentials, token=unquote(parts.username))
+    return replace(credentials, user=unquote(parts.username), password=unquote(parts.password))
+
+
+def discovered_servers(info: Mapping[str, Any], through: NatsAddress) -> list[NatsAddress]:
+    """Return the servers that the one at `through` lists in its INFO, with the same scheme and login."""
+    urls = info.get("connect_urls")
+    parts = urlsplit(through.url)
+    user, at, _ = parts.netloc.rpartition("@")
+    found = []
+    for host in urls if isinstance(urls, list) else []:
+        url = f"{parts.scheme}://{user}{at}{host}"
+        try:
+            hostname = urlsplit(url).hostname
+        except ValueError:
+            continue
+        if hostname:
+            # Certificates rarely contain the addresses that servers report of each other.
+            tls_name = (through.tls_name or parts.hostname or "") if _is_ip(hostname) else ""
+            found.append(NatsAddress(url, tls_name))
+    return found
+
+
+def _is_ip(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def without_secrets(server: str) -> str:
+    """Return a server's URL for the log, without user and password."""
+    login_part, _, host = server.rpartition("@")
+    scheme, separator, _ = login_part.partition("://")
+    return scheme + separator + host if separator else host

@@ -1,0 +1,652 @@
+"""One connection of a client: the HTTP/2 state, the flow control of the connection, and its tasks.
+
+The poller calls the reader, which parses frames and starts calls, most of them with a task of their own and
+some without (`inline_calls`). One task owns the connection, and a watchdog closes it if it is silent.
+
+Invariants:
+- The write buffer contains at most `Limits.write_buffer` of DATA. Other frames (headers, trailers, answers to
+  control frames) are limited too, because the reader stops while the buffer is twice as full.
+- Frames of one stream are sent in order. Urgent frames (PING answers, window updates) overtake the others.
+- Header blocks are decoded in order, even for rejected calls, because the compression state depends on them.
+- Whatever a peer does, it ends at most this connection.
+"""
+
+import logging
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import NoReturn
+
+import trio
+
+from liftbridge.native._wire import Flow, RequestReader
+from liftbridge.net.sockets import SocketConnection, wait_sent
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE
+from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode, StreamFailure
+
+from . import headers
+from .call import Method, Methods
+from .context import CallContext, Request
+from .errors import Status, StatusCode
+from .inline_calls import Deadlines
+from .limits import Account, Floods, Limits
+from .stream import Stream
+from .timeouts import Exhausted, Timeouts
+
+logger = logging.getLogger("liftbridge.rpc")
+
+_REMEMBERED_RESETS = 1_000
+_ONLY_SERVERS = "this connection is only for other servers of the cluster: open another one"
+_SHUTTING_DOWN = "the server is shutting down"
+
+
+def log_broken(peer: str, error: Exception) -> None:
+    """Log that a client is gone. This is not an error of the server."""
+    logger.debug("the connection of %s broke: %r", peer, error)
+
+
+class Connection:
+    """Serves one connection."""
+
+    def __init__(
+        self,
+        transport: SocketConnection,
+        methods: Methods,
+        limits: Limits,
+        peer: str,
+        account: Account,
+        deadlines: Deadlines,
+        *,
+        crowded: "Callable[[], str] | None" = None,
+        on_uncount: "Callable[[], None] | None" = None,
+    ) -> None:
+        """`crowded`: the connection exceeds a limit and only accepts calls of other servers. It returns the
+        text for clients whose calls are refused. `uncount` calls `on_uncount` once."""
+        self.limits = limits
+        self.deadlines = deadlines
+        self._counted = True  # among the connections of clients
+        self._internal = crowded is not None
+        self._crowded = crowded
+        self._on_uncount = on_uncount
+        self.peer = peer
+        self._peer_certificate = (transport.session and transport.session.getpeercert()) or None
+        self._transport = transport
+        self._methods = methods
+        self._decoder = headers.RequestDecoder(limits.max_header_list_size)
+        self._streams: dict[int, Stream] = {}  # those with a running handler
+        self._frames = RequestReader(
+            self._streams, limits.max_frame_size, limits.connection_window, partial(_too_long, limits)
+        )
+        self._frames.on_whole_call = self._on_whole_call
+        self._undecided: dict[int, Method] = {}  # calls of the current read that may be served without a task
+        self._reset_streams: OrderedDict[int, None] = OrderedDict()  # ended by the server first
+        self._highest_stream = 0
+        self._accepted_stream = http2.MAX_STREAM_ID  # the last accepted one, while the connection is ending
+        self._header_block: bytearray | None = None  # until the last CONTINUATION frame
+        self._header_stream = 0
+        self._header_flags = 0
+        self._continuations = 0
+        self._peer_initial_window = http2.DEFAULT_WINDOW
+        self._no_table_due = False
+        self._preface = http2.PREFACE  # the part that is still to come
+        self.turn = transport.turn
+        self._writer = transport.output
+        self.flow = Flow(
+            self._writer,
+            self._frames,
+            account,
+            send_window=http2.DEFAULT_WINDOW,
+            frame_size=http2.DEFAULT_FRAME_SIZE,
+            max_partial_bytes=limits.max_partial_bytes,
+        )
+        self._floods = Floods(limits, self.flow)
+        # Above this, the client accepts less than the server answers, so the server stops reading from it.
+        self._most_unsent = 2 * limits.write_buffer
+        self._waiting_for_room = trio.lowlevel.ParkingLot()
+        self._read_scope = trio.CancelScope()
+        self._calls: trio.Nursery | None = None
+        self._timeouts = Timeouts(limits)
+        self._now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
+        self._broken = False
+        self._handlers = {
+            http2.DATA: self._on_data,
+            http2.HEADERS: self._on_headers,
+            http2.PRIORITY: self._on_priority,
+            http2.RST_STREAM: self._on_rst_stream,
+            http2.SETTINGS: self._on_settings,
+            http2.PUSH_PROMISE: self._on_push_promise,
+            http2.PING: self._on_ping,
+            http2.GOAWAY: self._on_goaway,
+            http2.WINDOW_UPDATE: self._on_window_update,
+            http2.CONTINUATION: self._on_continuation,
+        }
+
+    @property
+    def last_received(self) -> float:
+        """When the client last sent something, on Trio's clock."""
+        return self._timeouts.last_received
+
+    # Lifetime of the connection.
+
+    async def serve(self) -> None:
+        """Serve until the client closes the connection or violates the protocol, or `shut_down` is over."""
+        self._write_preface()
+        async with trio.open_nursery() as io:
+            io.start_soon(self._watch)
+            async with trio.open_nursery() as calls:
+                self._calls = calls
+                try:
+                    with self._read_scope:
+                        await self._read()
+                finally:
+                    self._forget_calls()
+                # Without the reader, handlers would not notice that the client is gone.
+                calls.cancel_scope.cancel()
+            io.cancel_scope.cancel()
+        if not self._broken:
+            await self._transport.finish()
+
+    def shut_down(self, reason: str = _SHUTTING_DOWN) -> None:
+        """Refuse new calls, end streaming ones with UNAVAILABLE, and close after the last call has ended."""
+        if self._accepted_stream != http2.MAX_STREAM_ID:
+            return
+        self._accepted_stream = self._highest_stream
+        self.write(http2.goaway(self._highest_stream, ErrorCode.NO_ERROR, reason))
+        for stream in list(self._streams.values()):
+            if stream.streaming:
+                stream.abort(Status(StatusCode.UNAVAILABLE, _SHUTTING_DOWN))
+        if not self._streams:
+            self._read_scope.cancel()
+
+    def end_calls(self) -> None:
+        """End all calls with UNAVAILABLE; the second step after `shut_down`."""
+        for stream in list(self._streams.values()):
+            stream.abort(Status(StatusCode.UNAVAILABLE, _SHUTTING_DOWN))
+
+    def _forget_calls(self) -> None:
+        """End calls without a task, which cancellation does not reach."""
+        for stream in list(self._streams.values()):
+            if stream.pending is not None:
+                stream.abort(None)
+
+    def release(self) -> None:
+        """Close the socket, and release what the connection has counted on the server's account."""
+        self.flow.hold(-self.flow.held)
+        self._transport.close()
+
+    def _write_preface(self) -> None:
+        limits = self.limits
+        self.write(
+            http2.settings(
+                {
+                    http2.SETTINGS_MAX_CONCURRENT_STREAMS: limits.max_concurrent_streams,
+                    http2.SETTINGS_INITIAL_WINDOW_SIZE: limits.stream_window,
+                    http2.SETTINGS_MAX_FRAME_SIZE: limits.max_frame_size,
+                    http2.SETTINGS_MAX_HEADER_LIST_SIZE: limits.max_header_list_size,
+                    http2.SETTINGS_TAKES_PINGS: 1,
+                }
+            )
+        )
+        if limits.connection_window > http2.DEFAULT_WINDOW:
+            self.write(http2.window_update(0, limits.connection_window - http2.DEFAULT_WINDOW))
+
+    async def _read(self) -> None:
+        try:
+            while await self._transport.read(self._on_received):
+                while self._writer.queued > self._most_unsent:
+                    await wait_sent(self._writer)
+            self._broken = True
+        except ConnectionFailure as failure:
+            logger.info("closing the connection of %s: %s (%s)", self.peer, failure, failure.code.name)
+            self._accepted_stream = min(self._accepted_stream, self._highest_stream)
+            self.write(http2.goaway(self._highest_stream, failure.code, str(failure)))
+        except Exception as error:
+            if error is self._transport.error:  # another OSError comes from a handler
+                log_broken(self.peer, error)
+                self._broken = True
+                return
+            logger.exception("closing the connection of %s after a defect of the server", self.peer)
+            self.write(http2.goaway(self._highest_stream, ErrorCode.INTERNAL_ERROR))
+
+    def _on_received(self, data: memoryview) -> bool:
+        """Handle data from the client. Returns whether to continue: whether it accepts the responses."""
+        self._timeouts.last_received = self._now()
+        if self._preface:
+            start, data = data[: len(self._preface)], data[len(self._preface) :]
+            if not self._preface.startswith(start):
+                raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "the client does not speak HTTP/2")
+            self._preface = self._preface[len(start) :]
+        try:
+            for kind, flags, stream_id, payload in self._frames.frames(data):
+                self._handle(kind, flags, stream_id, payload)
+        finally:
+            if self._undecided:
+                self._decide()
+        if self._frames.pending or self._timeouts.waits_for_rest or self._header_block is not None:
+            self._timeouts.note_incomplete(
+                pending=self._frames.pending,
+                in_block=self._header_block is not None,
+                progress=self._frames.progress,
+            )
+        return self._writer.queued <= self._most_unsent
+
+    async def _watch(self) -> None:
+        """End a connection without preface, or one whose client exceeds a timeout."""
+        exhausted = await self._timeouts.exhausted(self._ping)
+        if exhausted is Exhausted.REST:
+            self._give_up("a frame or a header block takes too long")
+        elif exhausted is Exhausted.CALLS:
+            logger.debug("closing the connection of %s: no calls for long", self.peer)
+            self.shut_down("no calls for long; connect again")
+        else:
+            silent = exhausted is Exhausted.SIGN_OF_LIFE
+            why = "it does not answer" if silent else "no HTTP/2 preface in time"
+            logger.info("closing the connection of %s: %s", self.peer, why)
+            self._broken = True
+            self._read_scope.cancel()
+
+    def _ping(self) -> None:
+        self._writer.write_urgent(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
+
+    def _give_up(self, reason: str) -> None:
+        """End the connection of a misbehaving client."""
+        logger.info("closing the connection of %s: %s", self.peer, reason)
+        self._accepted_stream = min(self._accepted_stream, self._highest_stream)
+        self.write(http2.goaway(self._highest_stream, ErrorCode.ENHANCE_YOUR_CALM, reason))
+        self._read_scope.cancel()
+
+    # Writing.
+
+    def write(self, frames: bytes) -> None:
+        """Append complete frames to the output."""
+        self.flow.write(frames)
+
+    async def wait_for_room(self) -> None:
+        """Wait in line until `flow.send_room` may be positive."""
+        self._writer.when_sent(self._note_sent)
+        await self._waiting_for_room.park()
+
+    def pass_room_on(self) -> None:
+        """Wake the first waiting task if there is room. Tasks that leave room unused must call this."""
+        if self._waiting_for_room and self.flow.send_room() > 0:
+            self._waiting_for_room.unpark()
+
+    def _note_sent(self) -> None:
+        # Tasks that fill each small gap would cut their data into ever smaller pieces.
+        if self._writer.queued <= self.limits.write_buffer // 2:
+            self.pass_room_on()
+        if self._waiting_for_room:
+            self._writer.when_sent(self._note_sent)
+
+    def header_prefix(self) -> bytes:
+        """Return the required start of the next header block."""
+        if not self._no_table_due:
+            return b""
+        self._no_table_due = False
+        return headers.NO_TABLE
+
+    def uncount(self) -> None:
+        """The peer is another server, so the connection no longer counts, and refuses calls of clients."""
+        if not self._counted:
+            return
+        self._counted = False
+        default = Limits()
+        self.flow.move_to(Account(default))
+        self.limits = replace(self.limits, write_buffer=default.write_buffer)
+        self._most_unsent = 2 * default.write_buffer
+        self.flow.max_partial_bytes = default.max_partial_bytes
+        self._internal = True
+        self._crowded = None
+        if self._on_uncount is not None:
+            self._on_uncount()
+
+    def reset_by_server(self, stream_id: int) -> None:
+        """Remember a stream that the server ended first: frames in flight for it are not an error."""
+        self._reset_streams[stream_id] = None
+        if len(self._reset_streams) > _REMEMBERED_RESETS:
+            self._reset_streams.popitem(last=False)
+
+    # Frames.
+
+    def _handle(self, kind: int, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        in_block = self._header_block is not None
+        if in_block and (kind != http2.CONTINUATION or stream_id != self._header_stream):
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "another frame inside of a header block")
+        if not self._timeouts.has_settings and (kind != http2.SETTINGS or flags & http2.ACK):
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
+        handler = self._handlers.get(kind)
+        if handler is None:
+            self._floods.count_control_frame()  # an unknown type, which must be ignored
+            return
+        try:
+            handler(flags, stream_id, payload)
+        except StreamFailure as failure:
+            self._fail_stream(failure)
+
+    def _fail_stream(self, failure: StreamFailure) -> None:
+        logger.debug("resetting stream %d of %s: %s", failure.stream_id, self.peer, failure)
+        self._floods.count_reset()
+        stream = self._streams.get(failure.stream_id)
+        if stream is not None and not stream.finished:
+            stream.reset(failure.code)
+            stream.abort(None)
+        else:
+            self.write(http2.rst_stream(failure.stream_id, failure.code))
+            self.reset_by_server(failure.stream_id)
+
+    def _on_data(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        """Handle a DATA frame that the reader did not: it ends a request or is unusual."""
+        flow_length = len(payload)
+        data = http2.without_padding(flags, payload)
+        self._frames.window -= flow_length
+        if self._frames.window < 0:
+            raise ConnectionFailure(ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the connection's window")
+        last = flags & http2.END_STREAM
+        if not data and not last:
+            self._floods.count_control_frame()
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            self._check_not_idle(stream_id, "DATA")
+            self.flow.give_back(flow_length)
+            if stream_id not in self._reset_streams:
+                raise StreamFailure(stream_id, ErrorCode.STREAM_CLOSED, "DATA for a stream that has ended")
+            return
+        if flow_length:
+            stream.feed(data, flow_length)
+        if last:
+            self._end_request(stream)
+
+    def _end_request(self, stream: Stream) -> None:
+        if stream.ended:
+            raise StreamFailure(stream.id, ErrorCode.STREAM_CLOSED, "the stream is ended twice")
+        stream.feed_end()
+        if self._undecided:
+            method = self._undecided.pop(stream.id, None)
+            if method is not None and not method.begin(stream):
+                self._start(method, stream)
+
+    def _decide(self) -> None:
+        """These requests are incomplete, so a task waits for the rest."""
+        undecided, self._undecided = self._undecided, {}
+        for stream_id, method in undecided.items():
+            self._start(method, self._streams[stream_id])
+
+    def _on_headers(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        if not stream_id & 1:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"HEADERS for stream {stream_id}")
+        block, self_dependent = http2.header_block_fragment(flags, stream_id, payload)
+        self._check_block_size(len(block))
+        if not flags & http2.END_HEADERS:
+            self._header_block = bytearray(block)
+            self._frames.in_header_block = True
+            self._header_stream, self._header_flags, self._continuations = stream_id, flags, 0
+        else:
+            self._on_header_block(flags, stream_id, bytes(block))
+        if self_dependent:
+            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
+
+    def _on_continuation(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        if self._header_block is None:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
+        self._continuations += 1
+        self._check_block_size(len(self._header_block) + len(payload))
+        if self._continuations > self.limits.max_continuations:
+            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
+        self._header_block += payload
+        if flags & http2.END_HEADERS:
+            block, self._header_block = bytes(self._header_block), None
+            self._frames.in_header_block = False
+            self._on_header_block(self._header_flags, stream_id, block)
+
+    def _check_block_size(self, size: int) -> None:
+        if size > 4 * self.limits.max_header_list_size:
+            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, f"a header block of {size} bytes or more")
+
+    def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
+        last = bool(flags & http2.END_STREAM)
+        if stream_id > self._highest_stream:
+            self._highest_stream = stream_id
+            self._open(stream_id, self._decode_head(stream_id, block), last=last)
+            return
+        stream = self._streams.get(stream_id)
+        try:
+            if stream is not None and not stream.ended:
+                self._decoder.trailers(block)
+                if not last:
+                    raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "trailers not at the end")
+                self._end_request(stream)
+                return
+        except headers.MalformedHeaders as error:
+            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
+        self._decoder.skip(block)
+        if stream is not None:
+            raise StreamFailure(stream_id, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
+        if stream_id not in self._reset_streams:
+            raise ConnectionFailure(ErrorCode.STREAM_CLOSED, "HEADERS for a stream that has ended")
+
+    def _decode_head(self, stream_id: int, block: bytes) -> headers.RequestHead:
+        try:
+            return self._decoder.request(block)
+        except headers.MalformedHeaders as error:
+            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
+
+    def _on_whole_call(self, stream_id: int, block: bytes, request: bytes) -> bool:
+        """Handle the HEADERS of a unary call whose request is in the next frame. Returns whether that frame
+        is handled too. The call then has a stream only if it has to wait."""
+        limits = self.limits
+        if not (
+            self._highest_stream < stream_id <= self._accepted_stream
+            and stream_id & 1
+            and self._timeouts.has_settings
+            and not self._internal
+            and len(block) <= limits.max_header_list_size
+            and len(request) <= limits.max_request_message
+            and len(self._streams) < limits.max_concurrent_streams
+        ):
+            self._handle(http2.HEADERS, http2.END_HEADERS, stream_id, block)
+            return False
+        self._highest_stream = stream_id
+        try:
+            head = self._decode_head(stream_id, block)
+            method = self._methods.get(head.path)
+            if method is None or not method.inline or head.refusal is not None:
+                self._open(stream_id, head, last=False)
+            elif method.begin_whole(self, stream_id, head, request):
+                self.flow.give_back(PREFIX_SIZE + len(request))
+                return True
+            else:
+                self._start(method, self.add_stream(stream_id, head, ended=False))
+        except StreamFailure as failure:
+            self._fail_stream(failure)
+        return False
+
+    def respond_without_stream(self, stream_id: int, data: bytes) -> bool:
+        """End a call that has no stream with its response. Returns False, without effect, if the client has
+        no room for it."""
+        flow, size = self.flow, len(data)
+        if size > self._peer_initial_window or size > flow.frame_size or size > flow.send_room():
+            return False
+        flow.respond(stream_id, self.header_prefix() + headers.RESPONSE_HEADERS, data, headers.TRAILERS_OK)
+        if not self._streams:
+            self._timeouts.idle_since = self._timeouts.last_received
+        return True
+
+    def add_stream(self, stream_id: int, head: headers.RequestHead, *, ended: bool) -> Stream:
+        """Return a stream for a call that has begun without one."""
+        stream = self._streams[stream_id] = Stream(
+            self.flow, stream_id, self, head, self._peer_initial_window
+        )
+        stream.ended = ended
+        self._timeouts.idle_since = None
+        return stream
+
+    def _open(self, stream_id: int, head: headers.RequestHead, *, last: bool) -> None:
+        """Start the handler of a call, or answer at once."""
+        if stream_id > self._accepted_stream:
+            raise StreamFailure(stream_id, ErrorCode.REFUSED_STREAM, _SHUTTING_DOWN)
+        if len(self._streams) >= self.limits.max_concurrent_streams:
+            raise StreamFailure(stream_id, ErrorCode.REFUSED_STREAM, "too many concurrent streams")
+        stream = Stream(self.flow, stream_id, self, head, self._peer_initial_window)
+        stream.ended = last
+        if head.refusal is not None:
+            stream.refuse(head.refusal.status, head.refusal.http_status)
+            return
+        method = self._methods.get(head.path)
+        if method is None:
+            stream.refuse(self._methods.refusal(head.path))
+            return
+        if self._internal and not method.internal:
+            self._refuse_client(stream)
+            return
+        stream.streaming = method.streaming
+        self._streams[stream_id] = stream
+        self._timeouts.idle_since = None
+        if method.inline and not last:
+            self._undecided[stream_id] = method
+        else:
+            self._start(method, stream)
+
+    def _refuse_client(self, stream: Stream) -> None:
+        if self._crowded is None:
+            stream.refuse(Status(StatusCode.UNAVAILABLE, _ONLY_SERVERS))
+            return
+        # An error status is shown by every client. After UNAVAILABLE, a GOAWAY or a closed connection,
+        # clients retry until their deadline and then report something else.
+        reason = self._crowded()
+        stream.refuse(Status(StatusCode.RESOURCE_EXHAUSTED, reason))
+        self.shut_down(reason)
+
+    def _start(self, method: Method, stream: Stream) -> None:
+        assert self._calls is not None
+        self._calls.start_soon(self._run_call, method, stream)
+
+    def context_of(self, stream: Stream) -> CallContext:
+        """Return the context of a call for its handler and the guard."""
+        head = stream.head
+        deadline = math.inf if head.timeout is None else stream.started + head.timeout
+        return self.caller_of(head, deadline)
+
+    def caller_of(self, head: headers.RequestHead, deadline: float = math.inf) -> CallContext:
+        """Do the same for a call that may have no stream."""
+        return CallContext(
+            head.path, self.peer, deadline, head.metadata, self._peer_certificate, head.authority
+        )
+
+    async def _run_call(self, method: Method, stream: Stream) -> None:
+        head = stream.head
+        request = Request(stream.id, head.scheme, head.service, head.method, self.context_of(stream))
+        try:
+            await method.run(stream, request)
+        finally:
+            self.call_ended(stream)
+
+    def start_task(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None:
+        """Give a call a task for the rest of its work."""
+
+        async def run() -> None:
+            try:
+                await work()
+            finally:
+                self.call_ended(stream)
+
+        assert self._calls is not None
+        self._calls.start_soon(run)
+
+    def call_ended(self, stream: Stream) -> None:
+        del self._streams[stream.id]
+        self.pass_room_on()
+        if not self._streams:
+            self._timeouts.idle_since = trio.current_time()
+            if self._accepted_stream != http2.MAX_STREAM_ID:
+                self._read_scope.cancel()
+
+    def _on_priority(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        self._floods.count_control_frame()
+        http2.check_priority(stream_id, payload)
+
+    def _on_rst_stream(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        code = http2.parse_uint32(payload, "RST_STREAM")
+        self._check_not_idle(stream_id, "RST_STREAM")
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            self._floods.count_control_frame()
+            return
+        self._floods.count_reset()
+        logger.debug("%s reset stream %d (error code %d)", self.peer, stream_id, code)
+        stream.ended = True
+        stream.abort(None)
+
+    def _on_settings(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        if stream_id:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"SETTINGS for stream {stream_id}")
+        self._floods.count_control_frame()
+        if flags & http2.ACK:
+            if payload:
+                raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, "an ACK of SETTINGS with settings")
+            return
+        self._timeouts.has_settings = True
+        for name, value in http2.parse_settings(payload):
+            if name == http2.SETTINGS_MAX_FRAME_SIZE:
+                self.flow.frame_size = value
+            elif name == http2.SETTINGS_HEADER_TABLE_SIZE:
+                self._no_table_due = self._no_table_due or value < http2.DEFAULT_TABLE_SIZE
+            elif name == http2.SETTINGS_INITIAL_WINDOW_SIZE:
+                self._change_windows(value - self._peer_initial_window)
+                self._peer_initial_window = value
+        self._writer.write(http2.SETTINGS_ACK)  # not `write`, which would reset the count of control frames
+
+    def _change_windows(self, change: int) -> None:
+        try:
+            for stream in self._streams.values():
+                stream.grow_window(change)
+        except StreamFailure as failure:
+            raise ConnectionFailure(failure.code, str(failure)) from None
+
+    def _on_push_promise(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a client must not push")
+
+    def _on_ping(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        if stream_id:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"PING for stream {stream_id}")
+        if len(payload) != 8:
+            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes")
+        self._floods.count_control_frame()
+        if not flags & http2.ACK:
+            self._writer.write_urgent(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
+
+    def _on_goaway(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        if stream_id:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"GOAWAY for stream {stream_id}")
+        # The client opens no more streams. Its running calls continue until it closes the connection.
+        self._floods.count_control_frame()
+
+    def _on_window_update(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        increment = http2.parse_uint32(payload, "WINDOW_UPDATE") & http2.MAX_WINDOW
+        self._floods.count_window_update(increment)
+        if not stream_id:
+            self.flow.send_window += increment
+            if not increment:
+                raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
+            if self.flow.send_window > http2.MAX_WINDOW:
+                raise ConnectionFailure(ErrorCode.FLOW_CONTROL_ERROR, "the connection's window overflows")
+            self.pass_room_on()
+            return
+        self._check_not_idle(stream_id, "WINDOW_UPDATE")
+        if not increment:
+            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
+        stream = self._streams.get(stream_id)
+        if stream is not None:
+            stream.grow_window(increment)
+
+    def _check_not_idle(self, stream_id: int, frame: str) -> None:
+        if not stream_id or stream_id > self._highest_stream or not stream_id & 1:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"{frame} for idle stream {stream_id}")
+
+
+def _too_long(limits: Limits, length: int) -> NoReturn:
+    raise ConnectionFailure(
+        ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes; the limit is {limits.max_frame_size}"
+    )

@@ -1,0 +1,91 @@
+"""What handlers get besides the messages, and how they send many messages at once."""
+
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from purerpc.grpclib.events import RequestReceived
+
+from liftbridge.native._wire import CallStream
+
+from .errors import Status
+
+Metadata = tuple[tuple[str, "str | bytes"], ...]
+
+
+@dataclass(frozen=True)
+class CallContext:
+    """The server's view of one call.
+
+    `Publish` and `PublishToSubject` wait for an ack only if the caller has set a deadline, so there is
+    `has_deadline` in addition to `deadline`.
+    """
+
+    method: str
+    """The path of the method, "/proto.API/Publish"."""
+    peer: str
+    """The address of the caller, "ipv4:10.0.0.1:51234" or "ipv6:[::1]:51234"."""
+    deadline: float = math.inf
+    """The time at which the caller stops waiting, on the scale of `trio.current_time()`."""
+    metadata: Metadata = ()
+    """The caller's custom headers in order. Values of names that end in "-bin" are bytes."""
+    peer_certificate: "dict[str, Any] | None" = field(default=None, repr=False)
+    """The client's verified certificate, as `ssl.SSLSocket.getpeercert()` returns it; None without one."""
+
+    authority: str = ""
+    """The host and port that the client used to connect; "" if unknown."""
+
+    @property
+    def has_deadline(self) -> bool:
+        """Whether the caller has set a deadline."""
+        return self.deadline != math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class Frames:
+    """One or more complete length-prefixed gRPC messages, as they are sent or received."""
+
+    data: "bytes | bytearray | memoryview"
+
+
+class Outlet(Protocol):
+    """Sends to the client from code that cannot wait, while the handler itself sends nothing."""
+
+    @property
+    def room(self) -> int:
+        """The number of bytes that `send_at_once` accepts now; 0 or less for none."""
+
+    def send_at_once(self, data: bytes) -> bool:
+        """Send complete length-prefixed messages if there is room for all. Otherwise return False."""
+
+
+class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
+    """The `request` argument of a handler: purerpc's event with the context of the call.
+
+    `send` is for coroutines that receive and send at the same time, instead of generators. It sends one
+    response or `Frames` when the client has room. Only one task at a time may send. `outlet` sends messages
+    while that task waits, and `inlet` handles requests while the receiving task waits.
+
+    `begin_response` sends the response headers with this metadata, before the first of a stream of responses.
+    `trailing` is metadata for the status OK of a single response: lower-case names, values of printable
+    ASCII.
+
+    `abort` cancels the handler, and ends the call with a status.
+
+    `rest_not_run` says that nothing was done for the requests without a response. If the call fails, the
+    client learns that it can send them again.
+    """
+
+    send: Callable[[Any], Awaitable[None]]
+    begin_response: Callable[[Metadata], None]
+    abort: Callable[[Status], None]
+    outlet: CallStream
+    inlet: CallStream
+    trailing: Metadata = ()
+    rest_not_run: bool = False
+
+    def __init__(self, stream_id: int, scheme: str, service: str, method: str, context: CallContext) -> None:
+        super().__init__(stream_id, scheme, service, method, "application/grpc")
+        self.custom_metadata = context.metadata
+        self.context = context

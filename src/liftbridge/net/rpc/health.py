@@ -1,0 +1,86 @@
+"""The service grpc.health.v1.Health: tells load balancers and orchestrators whether the API is available.
+
+All services and the empty name, which means the server, are SERVING from the end of the start until the
+beginning of the shutdown. The port is open earlier, for other servers. Watchers hear of the shutdown before
+their calls end. Otherwise a load balancer would only see a broken call, and try again here.
+"""
+
+from collections.abc import AsyncIterator
+
+import trio
+
+from liftbridge.proto import health_grpc, health_pb2
+
+from .context import Request
+from .errors import StatusCode, rpc_error
+from .reflection import SERVICES
+
+Serving = health_pb2.HealthCheckResponse.ServingStatus
+
+
+class HealthServicer(health_grpc.HealthServicer):
+    """The health service. `serving` says whether the API serves already."""
+
+    def __init__(self, *, serving: bool = True) -> None:
+        self._serving = serving
+        self._changed = trio.Event()
+        self._watchers: set[object] = set()
+        self._unnotified: set[object] = set()  # watchers that have not received the last change
+        self._notified = trio.Event()
+
+    def set_serving(self, serving: bool) -> None:
+        """Set whether the API serves, and notify the watchers."""
+        if serving != self._serving:
+            self._serving = serving
+            self._unnotified = set(self._watchers)
+            self._changed.set()
+            self._changed = trio.Event()
+
+    async def wait_notified(self) -> None:
+        """Wait until all watchers have the last change. One that does not read blocks this forever."""
+        await trio.lowlevel.checkpoint()
+        while self._unnotified:
+            await self._notified.wait()
+
+    def _set_notified(self, watcher: object) -> None:
+        self._unnotified.discard(watcher)
+        if not self._unnotified:
+            self._notified.set()
+            self._notified = trio.Event()
+
+    def _status(self, service: str) -> Serving:
+        if service and service not in SERVICES:
+            return health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
+        if self._serving:
+            return health_pb2.HealthCheckResponse.SERVING
+        return health_pb2.HealthCheckResponse.NOT_SERVING
+
+    async def Check(  # noqa: N802
+        self, input_message: health_pb2.HealthCheckRequest, request: Request
+    ) -> health_pb2.HealthCheckResponse:
+        """Return the status of one service; NOT_FOUND for an unknown one."""
+        status = self._status(input_message.service)
+        if status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN:
+            raise rpc_error(StatusCode.NOT_FOUND, f"unknown service {input_message.service!r}")
+        return health_pb2.HealthCheckResponse(status=status)
+
+    async def Watch(  # noqa: N802
+        self, input_message: health_pb2.HealthCheckRequest, request: Request
+    ) -> AsyncIterator[health_pb2.HealthCheckResponse]:
+        """Send the status of one service now and after each change."""
+        last = None
+        watcher = object()
+        self._watchers.add(watcher)
+        try:
+            while True:
+                changed = self._changed
+                status = self._status(input_message.service)
+                if status != last:
+                    yield health_pb2.HealthCheckResponse(status=status)
+                    last = status
+                    continue
+                self._set_notified(watcher)
+                await changed.wait()
+        finally:
+            self._watchers.discard(watcher)
+            self._set_notified(watcher)

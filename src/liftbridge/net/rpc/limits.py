@@ -1,0 +1,160 @@
+"""All limits of the gRPC server for one connection, address or call. It does not know who the client is:
+`Authorizer.client_of` does (`broker/authz/authorizer.py`).
+
+Many clients share a log server, and none may block it for the others: not by malice, not by a defect, and not
+by being slow. No known client comes near the defaults. Times are in seconds of Trio's clock, and sizes in
+bytes.
+"""
+
+from dataclasses import dataclass, fields
+
+import trio
+
+from liftbridge.native._wire import Account, Flow
+from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
+
+__all__ = ["Account", "Floods", "Limits", "Meter"]
+
+KIB = 1024
+MIB = 1024 * KIB
+_UNFORGIVEN = 20  # with this many times `max_control_frames`, the connection ends even while the server sends
+_SMALL_UPDATE = 64  # smaller window updates make the server send tiny frames
+
+
+@dataclass(frozen=True)
+class Limits:
+    """Limits of the gRPC server. Raises ValueError if one is not positive, or outside the range of HTTP/2."""
+
+    max_connections: int = 10_000
+    """Concurrent connections. Calls on further ones are refused."""
+    max_connections_per_address: int = 2_000
+    """Concurrent connections of one IPv4 address or IPv6 /64 network, so that no client can use all of
+    them."""
+    max_concurrent_streams: int = 10_000
+    """Concurrent calls on one connection. It is high because the Go client uses one connection for
+    everything."""
+    max_request_message: int = 4 * MIB
+    """Maximum size of a request message. A larger one ends its call with RESOURCE_EXHAUSTED."""
+    max_header_list_size: int = 16 * KIB
+    """Decoded size of the headers of one request, as RFC 9113 counts it. A call with more is refused. A
+    connection that sends four times as much, encoded or decoded, is closed."""
+    max_continuations: int = 32
+    """CONTINUATION frames in one header block."""
+    max_frame_size: int = 256 * KIB
+    """Maximum size of an accepted frame (SETTINGS_MAX_FRAME_SIZE)."""
+    stream_window: int = 1 * MIB
+    """Bytes that a client may send on one stream before the handler takes them."""
+    connection_window: int = 16 * MIB
+    """Bytes that a client may send on one connection before its handlers take them. Sixteen stalled streams
+    are needed to stall a connection."""
+    max_partial_bytes: int = 64 * MIB
+    """Bytes of incomplete request messages that one connection may hold beyond its window."""
+    max_held: int = 1024 * MIB
+    """Bytes of waiting requests of all connections. Beyond this, a connection with more than its share has
+    the call ended that sends more; see `Account`."""
+    write_buffer: int = 1 * MIB
+    """Bytes of responses that wait for the socket. A handler with more to send waits."""
+    max_unsent: int = 256 * MIB
+    """Bytes of responses that wait for the sockets of all connections. Beyond this, each connection has only
+    its share."""
+    handshake_timeout: float = 10.0
+    """Timeout of the TLS handshake."""
+    preface_timeout: float = 10.0
+    """Time from the start of the connection to the client's preface and first SETTINGS."""
+    request_timeout: float = 60.0
+    """Time for a started frame or header block, and for the request of a unary call, to be complete."""
+    idle_timeout: float = 3_600.0
+    """A connection without a call for this time gets a GOAWAY; infinite for never."""
+    keepalive_interval: float = 60.0
+    """The client gets a PING after this time without data from it."""
+    keepalive_timeout: float = 20.0
+    """The connection is closed after this time without data from the client since the PING."""
+    max_resets: int = 2_000
+    """Streams that are reset before their end, in one abuse period."""
+    max_control_frames: int = 10_000
+    """Frames without data for a call (PING, SETTINGS, empty DATA and others) in one abuse period in which the
+    server had nothing to send; gRPC clients measure bandwidth with PINGs while they receive. Very small
+    window updates are counted separately, whatever the server sends. Twenty times as many other frames are
+    never permitted."""
+    abuse_period: float = 10.0
+
+    def __post_init__(self) -> None:
+        for field in fields(self):
+            if not getattr(self, field.name) > 0:
+                raise ValueError(f"{field.name} must be positive, not {getattr(self, field.name)!r}")
+        if not 16 * KIB <= self.max_frame_size < 1 << 24:
+            raise ValueError(f"max_frame_size must lie between 16384 and 16777215, not {self.max_frame_size}")
+        for name in ("stream_window", "connection_window"):
+            if not 64 * KIB <= getattr(self, name) < 1 << 31:
+                raise ValueError(f"{name} must lie between 65536 and 2147483647, not {getattr(self, name)}")
+
+
+class Meter:
+    """Counts events in periods of Trio's clock."""
+
+    __slots__ = ("_count", "_limit", "_period", "_start")
+
+    def __init__(self, limit: int, period: float) -> None:
+        self._limit = limit
+        self._period = period
+        self._count = 0
+        self._start = trio.current_time()
+
+    def exceeded(self) -> bool:
+        """Count one event. Returns whether the current period exceeds the limit."""
+        self._count += 1
+        if self._count <= self._limit:
+            return False
+        now = trio.current_time()
+        if now - self._start < self._period:
+            return True
+        self._start = now
+        self._count = 1
+        return False
+
+    def reset(self) -> None:
+        """Reset the count. Called for events that the client cannot cause cheaply."""
+        self._count = 0
+
+
+class Floods:
+    """Detects floods of frames that are cheap to send and expensive to handle. The counting methods raise
+    ConnectionFailure beyond the limits.
+
+    Each frame is valid. Only too many of a kind within a period are an attack. Frames that the server sends
+    for the calls of a client reduce the count, because clients measure their connection with PINGs while they
+    receive. Twenty times the limit is too much in any case. Window updates for data that the client has
+    received do not count, unless they open the window in tiny steps, which makes the server send tiny frames.
+    """
+
+    __slots__ = ("_all_control_frames", "_control_frames", "_flow", "_resets", "_small_updates")
+
+    def __init__(self, limits: Limits, flow: Flow) -> None:
+        self._flow = flow
+        period = limits.abuse_period
+        self._resets = Meter(limits.max_resets, period)
+        self._control_frames = Meter(limits.max_control_frames, period)
+        self._all_control_frames = Meter(_UNFORGIVEN * limits.max_control_frames, period)
+        self._small_updates = Meter(limits.max_control_frames, period)
+
+    def count_reset(self) -> None:
+        """A stream has ended with RST_STREAM from either side."""
+        if self._resets.exceeded():
+            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many streams are reset")
+
+    def count_control_frame(self) -> None:
+        """A frame without data for a call has arrived."""
+        if self._flow.answered:  # since the last control frame; sent data resets the count
+            self._flow.answered = False
+            self._control_frames.reset()
+        if self._control_frames.exceeded() or self._all_control_frames.exceeded():
+            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that carry no call")
+
+    def count_window_update(self, increment: int) -> None:
+        """A window has grown by this number of bytes."""
+        if self._flow.due_updates:
+            self._flow.due_updates -= 1
+            return
+        self.count_control_frame()
+        if increment < _SMALL_UPDATE and self._small_updates.exceeded():
+            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many window updates by a few bytes")

@@ -1,0 +1,94 @@
+"""Calls between servers: bytes in both directions, without protobuf and without a time limit.
+
+A `RawService` uses the same port as the API. Authorization covers clients only, so the handlers of a
+`RawService` must check the peer themselves. After that, `RawCall.uncount` removes the connection from the
+limits for clients. From then on the connection can serve no calls of the API.
+
+Tests: tests/broker/peers/test_peers_beside_clients.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
+
+from .context import CallContext
+from .stream import Stream
+
+
+class RawCall:
+    """A call, as its handler sees it. The call ends when the handler returns.
+
+    Attributes:
+        send_at_once: sends if there is room for everything; otherwise it returns False. No other task may be
+            sending.
+    """
+
+    __slots__ = ("_stream", "context", "send_at_once")
+
+    def __init__(self, stream: Stream, context: CallContext) -> None:
+        self._stream = stream
+        self.context = context
+        self.send_at_once: Callable[[bytes], bool] = stream.send_at_once
+
+    @property
+    def last_received(self) -> float:
+        """When the caller last sent any data, on Trio's clock."""
+        return self._stream.connection.last_received
+
+    def uncount(self) -> None:
+        """The caller is another server, so its connection no longer counts as a client."""
+        self._stream.connection.uncount()
+
+    @property
+    def room(self) -> int:
+        """The number of bytes that `send_at_once` accepts now."""
+        return self._stream.room
+
+    def set_on_messages(self, take: Callable[[list[bytes]], bool]) -> None:
+        """Call `take` with messages directly after they are read, while `receive` waits. If it returns False,
+        it has done nothing, and `receive` returns them."""
+
+        def intake(batch: bytes) -> int:
+            size = len(batch)
+            only = PREFIX.unpack_from(batch)[1] == size - PREFIX_SIZE
+            return size if take([batch[PREFIX_SIZE:]] if only else split(batch)) else 0
+
+        self._stream.intake = intake
+
+    async def receive(self) -> list[bytes]:
+        """Return all received messages, at least one; none at the end. Raises RpcFailedError."""
+        batch = await self._stream.receive_batch()
+        return [] if batch is None else split(batch)
+
+    async def send(self, data: bytes | memoryview) -> None:
+        """Send complete length-prefixed messages, and wait for room. Only one task at a time; after a
+        cancellation, none."""
+        await self._stream.send(data)
+
+
+def split(batch: bytes) -> list[bytes]:
+    """Split length-prefixed messages."""
+    messages: list[bytes] = []
+    position, size = 0, len(batch)
+    while position < size:
+        _, length = PREFIX.unpack_from(batch, position)
+        position += PREFIX_SIZE
+        messages.append(batch[position : position + length])
+        position += length
+    return messages
+
+
+RawHandler: TypeAlias = Callable[[RawCall], Awaitable[None]]
+
+
+@dataclass(frozen=True)
+class RawService:
+    """A service such as "liftbridge.Peers", with its handlers by method name."""
+
+    name: str
+    methods: Mapping[str, RawHandler]
+    max_message: int  # bytes of an accepted message

@@ -1,0 +1,337 @@
+"""The stream of one call: received data that waits for the handler, and what the handler sends.
+
+`CallStream`, in C, does what needs no task.
+
+Invariants:
+- Nothing is sent after the end of the stream, whichever side ended it.
+- There is no checkpoint between waiting for space and reserving it, so a cancelled handler never leaks space.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import trio
+
+from liftbridge.native._wire import STREAM_CHUNK, CallStream, Flow, data_frames
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE
+from liftbridge.protocol.http2 import ErrorCode, StreamFailure
+
+from . import headers
+from .context import Metadata
+from .errors import Status, StatusCode, rpc_error
+
+if TYPE_CHECKING:
+    from .connection import Connection
+    from .inline_calls import InlineCall
+
+# Before 0.4.0, the Python client named no version, and left calls open that the server had ended. They would
+# count towards a proxy's limit on concurrent calls.
+_EARLY_PYTHON_CLIENT = ("user-agent", "liftbridge-python")
+
+
+class Stream(CallStream):
+    """The server's end of one HTTP/2 stream."""
+
+    __slots__ = (
+        "_arrived",
+        "_window_changed",
+        "connection",
+        "final_status",
+        "head",
+        "over",
+        "pending",
+        "rest_not_run",
+        "scope",
+        "started",
+        "streaming",
+    )
+
+    def __init__(
+        self,
+        flow: Flow,
+        stream_id: int,
+        connection: Connection,
+        head: headers.RequestHead,
+        send_window: int,
+    ) -> None:
+        self.open_windows(send_window, connection.limits.stream_window)
+        self.connection = connection
+        self.head = head
+        self.max_message = connection.limits.max_request_message  # bytes of the longest request message
+        self.started = connection.last_received
+        self.ended = False  # the client has sent everything
+        self.finished = False  # the server has sent everything, or the rest is not needed
+        self.streaming = False  # the response or request is a stream, so the call may last forever
+        self.final_status: Status | None = None  # of the call if the server cancels it
+        self.scope: trio.CancelScope | None = None  # of the call's task, while it runs
+        self.pending: InlineCall | None = None  # the call, while it runs without a task
+        self.rest_not_run = False  # nothing was done for the requests without a response
+        self.over: Callable[[], None] | None = None  # the guard's function for the end of the handler
+        self._arrived: trio.Event | None = None
+        self._window_changed: trio.Event | None = None
+
+    # Receiving: called by the reader of the connection.
+
+    def feed(self, data: bytes | bytearray, flow_length: int) -> None:
+        """Handle the payload of a DATA frame that the connection's `RequestReader` has not taken.
+
+        `data` has no padding, and `flow_length` is what the frame takes from the windows. Raises
+        StreamFailure if the client exceeds the window or has already ended the stream.
+        """
+        if self.ended:
+            raise StreamFailure(self.id, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
+        self.receive_window -= flow_length
+        if self.receive_window < 0:
+            raise StreamFailure(self.id, ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the stream's window")
+        if self.finished:
+            self.flow.give_back(flow_length)
+            return
+        self.add(data, flow_length - len(data))
+        self.on_data()
+
+    def refuse_held(self) -> None:
+        """The connection holds too many bytes."""
+        text = "the server holds as many requests as it can: wait for answers before sending more"
+        self.abort(Status(StatusCode.RESOURCE_EXHAUSTED, text))
+
+    def refuse_partial(self) -> None:
+        """The incomplete messages of the connection hold too many bytes."""
+        text = "unfinished messages hold too much memory: send fewer large messages at a time"
+        self.abort(Status(StatusCode.RESOURCE_EXHAUSTED, text))
+
+    def feed_end(self) -> None:
+        """The client has sent everything."""
+        self.ended = True
+        if self.needed:
+            self.wake()
+
+    def grow_window(self, increment: int) -> None:
+        """Change the send window. The client's SETTINGS may also reduce it, even below zero.
+
+        Raises StreamFailure if it exceeds the maximum of HTTP/2.
+        """
+        self.send_window += increment
+        if self.send_window > http2.MAX_WINDOW:
+            raise StreamFailure(self.id, ErrorCode.FLOW_CONTROL_ERROR, "the stream's window overflows")
+        if self._window_changed is not None and self.send_window > 0:
+            self._window_changed.set()
+
+    def wake(self) -> None:
+        """Wake the handler, which waits for more data."""
+        self.needed = 0
+        if self._arrived is not None:
+            self._arrived.set()
+
+    # Receiving: called by the task of the handler.
+
+    async def receive_message(self) -> bytes | None:
+        """Return the next request message, None at the end of the stream.
+
+        Raises RpcFailedError if the message is too long, compressed or cut off.
+        """
+        while True:
+            needed = PREFIX_SIZE
+            flag, length = self.first_header()
+            if length >= 0:
+                self._check_message(flag, length)
+                needed += length
+                if self.waiting >= needed:
+                    message = self.take(needed, PREFIX_SIZE)
+                    self.consumed(needed)
+                    return message
+            if not await self._wait(needed):
+                return None
+
+    async def receive_batch(self) -> bytes | None:
+        """Return all complete messages that have arrived, at least one. Otherwise as `receive_message`."""
+        while True:
+            end, flag, length = self.whole(self.max_message)
+            if end:
+                batch = self.take(end)
+                self.consumed(end)
+                return batch
+            if length >= 0:
+                self._check_message(flag, length)
+            if not await self._wait(PREFIX_SIZE + max(length, 0)):
+                return None
+
+    def _check_message(self, flag: int, length: int) -> None:
+        if flag == 1:
+            text = "compressed messages are not supported: send them uncompressed"
+            raise rpc_error(StatusCode.UNIMPLEMENTED, text)
+        if flag:
+            raise rpc_error(StatusCode.INTERNAL, f"a message begins with {flag} where 0 is expected")
+        if length > self.max_message:
+            raise rpc_error(
+                StatusCode.RESOURCE_EXHAUSTED,
+                f"a request message of {length} bytes; the limit is {self.max_message} "
+                "(limits.request.max.bytes)",
+            )
+
+    async def _wait(self, needed: int) -> bool:
+        """Wait until `needed` bytes have arrived. Returns False if the stream has ended before."""
+        if self.ended:
+            if self.waiting:
+                raise rpc_error(StatusCode.INTERNAL, "the request ends in the middle of a message")
+            return False
+        self.needed = needed
+        self.give_back_ahead()
+        self._arrived = trio.Event()
+        try:
+            await self._arrived.wait()
+        finally:
+            self.needed = 0
+            self._arrived = None
+        return True
+
+    # Sending: called by the task of the handler.
+
+    async def send(self, data: bytes | bytearray | memoryview) -> None:
+        """Send complete length-prefixed messages. Waits while the client or the socket cannot accept more."""
+        assert not self.mid_item, "one task at a time sends, and none after it was cancelled"
+        view = memoryview(data)
+        flow = self.flow
+        position, size = 0, len(view)
+        while position < size:
+            count = await self._reserve(min(size - position, STREAM_CHUNK))
+            self.mid_item = position + count < size
+            frames = data_frames(self.id, view[position : position + count], flow.frame_size)
+            with self.connection.turn:  # so that it is sent at once, and not in the next pass of Trio's loop
+                if not self.responding:
+                    flow.write(self.response_headers())
+                flow.write(frames)
+            position += count
+            flow.expect_updates(count, count == size)
+            self.connection.pass_room_on()
+        # Without this, a handler with unlimited data would block other tasks.
+        await trio.lowlevel.checkpoint()
+
+    async def respond(self, data: bytes, trailing: Metadata = ()) -> None:
+        """Send the only response, with its length prefix, and end the call with OK and this metadata."""
+        trailers = headers.trailers_ok(trailing) if trailing else headers.TRAILERS_OK
+        if not self.respond_at_once(data, trailers):
+            await self.send(data)
+            if not self.finished:
+                self._end(self._headers_frame(trailers, last=True))
+
+    def respond_at_once(self, data: bytes, trailers: bytes = headers.TRAILERS_OK) -> bool:
+        """Do the same if windows and buffer have room for everything; otherwise return False without effect.
+
+        `trailers` is the header block of the trailers.
+        """
+        flow = self.flow
+        size = len(data)
+        if self.finished:
+            return True
+        if self.responding or size > self.room:
+            return False
+        self.send_window -= size
+        self.responding = True
+        if size <= flow.frame_size:
+            flow.respond(self.id, self.connection.header_prefix() + headers.RESPONSE_HEADERS, data, trailers)
+            self._end(b"")
+        else:
+            flow.send_window -= size
+            flow.expect_updates(size, True)
+            frames = data_frames(self.id, data, flow.frame_size)
+            self._end(self.response_headers() + frames + self._headers_frame(trailers, last=True))
+        return True
+
+    async def _reserve(self, wanted: int) -> int:
+        """Reserve room in both windows and the write buffer. Returns the number of bytes, at least one."""
+        connection, flow = self.connection, self.flow
+        while True:
+            if self.finished:
+                # The client has reset the stream just before the handler ran. The cancellation takes effect
+                # here.
+                await trio.lowlevel.checkpoint()
+                raise trio.ClosedResourceError("the call is over")
+            if self.send_window <= 0:
+                connection.pass_room_on()
+                self._window_changed = trio.Event()
+                try:
+                    await self._window_changed.wait()
+                finally:
+                    self._window_changed = None
+                continue
+            room = flow.send_room()
+            if room <= 0:
+                await connection.wait_for_room()
+                continue
+            count = min(wanted, self.send_window, room)
+            self.send_window -= count
+            flow.send_window -= count
+            return count
+
+    # Ending.
+
+    def refuse(self, status: Status, http_status: int = 200) -> None:
+        """End a call for which nothing was done, and report this to the client."""
+        assert not self.responding and not self.finished
+        self._end(self._headers_frame(headers.trailers_only(status, http_status, refused=True), last=True))
+
+    def finish(self, status: Status) -> None:
+        """End the response with `status`. No effect after the end of the stream."""
+        if self.finished:
+            return
+        if self.mid_item:
+            # Trailers after an incomplete message would be reported as a broken message and not with this
+            # status. Clients map REFUSED_STREAM to UNAVAILABLE and CANCEL to CANCELLED.
+            unavailable = status.status_code is StatusCode.UNAVAILABLE
+            self.reset(ErrorCode.REFUSED_STREAM if unavailable else ErrorCode.CANCEL)
+        elif self.responding:
+            ok = status.status_code is StatusCode.OK
+            block = headers.TRAILERS_OK if ok else headers.trailers(status, refused=self.rest_not_run)
+            self._end(self._headers_frame(block, last=True))
+        else:
+            block = headers.trailers_only(status, refused=self.rest_not_run)
+            self._end(self._headers_frame(block, last=True))
+
+    def reset(self, code: ErrorCode) -> None:
+        """End the stream in both directions at once."""
+        if not self.finished:
+            self.finished = True
+            self.flow.write(http2.rst_stream(self.id, code))
+            self.connection.reset_by_server(self.id)
+            self.release()
+
+    def abort(self, status: Status | None) -> None:
+        """Cancel the handler. The call then ends with `status`, or silently if it is None."""
+        self.final_status = status
+        if status is None:
+            self.finished = True
+        if self.pending is not None:
+            self.pending.abort(status)
+        elif self.scope is not None:
+            self.scope.cancel()
+
+    def _end(self, last_frames: bytes) -> None:
+        self.finished = True
+        if not self.ended:
+            # HAProxy may discard trailers that a RST_STREAM follows, so clients get none if they close their
+            # side after the trailers. What they send until then is ignored.
+            if _EARLY_PYTHON_CLIENT in self.head.metadata:
+                last_frames += http2.rst_stream(self.id, ErrorCode.NO_ERROR)
+            self.connection.reset_by_server(self.id)
+        if last_frames:
+            self.flow.write(last_frames)
+        self.release()
+
+    def begin_response(self, metadata: Metadata) -> None:
+        """Start the response with headers that have this metadata. No effect after the end of the stream."""
+        assert not self.responding
+        if not self.finished:
+            self.responding = True
+            self.flow.write(self._headers_frame(headers.response_headers(metadata), last=False))
+
+    def response_headers(self) -> bytes:
+        """Start the response. Returns the required frame."""
+        self.responding = True
+        return self._headers_frame(headers.RESPONSE_HEADERS, last=False)
+
+    def _headers_frame(self, block: bytes, *, last: bool) -> bytes:
+        flags = http2.END_HEADERS | (http2.END_STREAM if last else 0)
+        return http2.frame(http2.HEADERS, flags, self.id, self.connection.header_prefix() + block)

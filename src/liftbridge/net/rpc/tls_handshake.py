@@ -1,0 +1,44 @@
+"""The TLS handshake with a client: the alert for the client when it fails, and the reason for the log.
+
+Tests: tests/cli/test_cli_connection.py.
+"""
+
+import ssl
+
+from liftbridge.net.sockets import SocketConnection
+
+# OpenSSL has no alert for clients that do not speak TLS. This one is fatal, protocol_version.
+_ALERT = b"\x15\x03\x01\x00\x02\x02\x46"
+_HUNG_UP = "it hangs up during the handshake, as clients do that do not trust the certificate of this server"
+
+
+class TlsRefusedError(Exception):
+    """The handshake failed on either side. The text has the reason."""
+
+
+async def shake_hands(connection: SocketConnection, context: ssl.SSLContext) -> None:
+    """Start TLS on a new connection.
+
+    Raises TlsRefusedError if the client was refused, which it learns by an alert, or has refused this server.
+    Raises OSError if the connection has ended before, as those of port scans and health checks do.
+    """
+    try:
+        await connection.start_tls(context)
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # the second before Python 3.11.4
+        raise TlsRefusedError(_HUNG_UP) from error
+    except ssl.SSLError as error:
+        alert = connection.tls_output.read()
+        connection.output.write(alert or _ALERT)
+        await connection.finish()
+        uses_tls = alert or "ALERT" in (error.reason or "")
+        raise TlsRefusedError(_reason(error) if uses_tls else "it does not use TLS") from error
+
+
+def _reason(error: ssl.SSLError) -> str:
+    reason = error.reason or ""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is refused: {error.verify_message}"
+    if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+        return "it shows no certificate, which tls.client.auth.enabled requires"
+    words = reason.lower().replace("_", " ") or str(error)
+    return f"it ends the handshake: {words}" if "ALERT" in reason else words

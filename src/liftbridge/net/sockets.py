@@ -1,0 +1,162 @@
+"""The connection class of the server. Clients, NATS and replication all use it, with or without TLS.
+
+A `SocketConnection` owns a socket, its TLS session and its send buffer. The poller calls it when the socket
+is readable, or writable after it was full, so no task runs while data flows (docs/internals/fast-path.md).
+The system calls and the encryption are in `native/wire/socket.pxi`.
+
+Invariants:
+* Nothing blocks on a peer. What a socket refuses waits in memory, and the writers limit how much that is.
+* Errors of the socket and of TLS are raised by `read`, as OSError, after all data that came before them.
+* One task reads at a time, and `close` is called after it has finished.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from liftbridge.native._wire import SendBuffer, SocketCore, Turn
+from liftbridge.net.poller import read_ready, when_writable
+
+__all__ = ["BROKEN", "SendBuffer", "SocketConnection", "Turn", "wait_sent"]
+
+BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
+"""What Trio's own streams raise when their connection is gone."""
+
+_LINGER_SECONDS = 1.0
+
+
+class SocketConnection(SocketCore):
+    """A connected socket. Write to its `output`, and receive with `read`."""
+
+    __slots__ = ("_cancel_wait", "socket")
+
+    def __init__(self, sock: trio.socket.SocketType, turn: Turn) -> None:
+        super().__init__(sock.fileno(), turn)
+        self.socket = sock
+        self._cancel_wait: Callable[[], object] | None = None
+
+    @classmethod
+    async def connect(cls, host: str, port: int, turn: Turn) -> SocketConnection:
+        """Open a TCP connection. Raises OSError."""
+        return cls((await trio.open_tcp_stream(host, port)).socket, turn)
+
+    async def start_tls(self, context: ssl.SSLContext, server_hostname: str | None = None) -> ssl.SSLObject:
+        """Perform the TLS handshake: as the client of `server_hostname`, or without one as the server.
+
+        Raises ssl.SSLError if it fails, and leaves the alert for the peer in `tls_output`. Raises another
+        OSError if the connection breaks, or ends before this side has sent anything.
+        """
+        self.tls_input, self.tls_output = ssl.MemoryBIO(), ssl.MemoryBIO()
+        session = context.wrap_bio(self.tls_input, self.tls_output, server_hostname is None, server_hostname)
+        begun = False
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                session.do_handshake()
+                break
+            begun |= self.send_tls_output()
+            if received := await self.receive():
+                self.tls_input.write(received)
+            elif begun:
+                self.tls_input.write_eof()
+            else:
+                raise ConnectionResetError("the peer has closed the connection before the TLS handshake")
+        self.send_tls_output()  # the last flight, or the session tickets of TLS 1.3
+        self.session = session
+        return session
+
+    async def read(self, on_data: Callable[[memoryview], bool]) -> bool:
+        """Call `on_data` in a turn with everything that arrives, until it returns False or the stream ends.
+
+        The view may be empty, and is only valid during the call. Returns False at the end of the stream.
+        Raises OSError, and what `on_data` raises.
+        """
+        wanted = True
+
+        def on_readable() -> bool:
+            nonlocal wanted
+            data = self.read_once()
+            if data is not None:
+                wanted = on_data(data)
+            return wanted and not self.at_eof
+
+        if self.session is not None and self.tls_input.pending and not self.at_eof:
+            with self.turn:
+                on_readable()
+        if wanted and not self.at_eof:
+            await read_ready(self.fd, on_readable, self.turn)
+        if wanted and self.error is not None:
+            raise self.error
+        return not wanted
+
+    async def receive(self) -> bytes:
+        """Return the next bytes, none at the end of the stream. For handshakes. Raises OSError."""
+        received = bytearray()
+
+        def keep(data: memoryview) -> bool:
+            received.extend(data)
+            return not received
+
+        await self.read(keep)
+        return bytes(received)
+
+    async def finish(self) -> None:
+        """Send everything, end the stream, and give the peer a second to close its side.
+
+        Closing a socket with unread input resets the connection, and the peer may lose the last bytes.
+        """
+        with trio.move_on_after(_LINGER_SECONDS), suppress(OSError):
+            self._end_session()
+            while self.output.queued:
+                await wait_sent(self.output)
+            self.socket.shutdown(socket.SHUT_WR)
+            await self.read(lambda _: True)
+
+    def close(self) -> None:
+        """Send what the socket accepts at once, discard the rest, and close it. Does nothing a second
+        time."""
+        if self.fd >= 0:
+            self._end_session()
+            if self._cancel_wait is not None:
+                self._cancel_wait()
+            self.detach()
+            self.socket.close()
+
+    def _end_session(self) -> None:
+        """Send the buffered bytes and TLS's close_notify. Later writes to that buffer are not sent."""
+        self.replace_output(SendBuffer(self.turn)).close()
+        if self.session is not None and self.error is None:
+            with suppress(ssl.SSLError):  # it also wants the close_notify of the peer
+                self.session.unwrap()
+            self.send_tls_output()
+
+    # -- called by `SocketCore`
+
+    def wait_writable(self) -> None:
+        self._cancel_wait = when_writable(self.fd, self.on_writable)
+
+    def schedule_turn(self) -> None:
+        trio.lowlevel.spawn_system_task(_run_turn, self.turn)
+
+    def break_off(self, error: OSError) -> None:
+        self.error = self.error or error
+        self.output.is_open = False
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+
+
+async def _run_turn(turn: Turn) -> None:
+    """Flush what tasks have written in one pass of Trio's loop, with one system call per socket."""
+    turn.begin()
+    turn.end()
+
+
+async def wait_sent(output: SendBuffer) -> None:
+    """Wait until fewer bytes are queued, or the buffer is closed."""
+    sent = trio.Event()
+    output.when_sent(sent.set)
+    await sent.wait()

@@ -1,0 +1,1 @@
+"""What client and server must agree on: framing, error reasons, stream settings and credentials."""

@@ -1,0 +1,236 @@
+"""Parses and builds HTTP/2 frames (RFC 9113). Has no state of streams and does no I/O.
+
+The server of purerpc uses h2 3.2.0. This costs 400 microseconds of CPU time for a unary call (235 to receive,
+165 to answer), because every frame becomes objects and events, and every header passes through several
+generators. A log server uses few kinds of frames. This module converts them to tuples and back, and
+`connection` keeps the state. Its checks follow RFC 9113 section by section.
+
+Tests: tests/net/rpc/test_rpc_abuse.py, tests/native/test_wire_http2.py.
+"""
+
+import enum
+import struct
+from collections.abc import Iterator
+
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+DEFAULT_WINDOW = 65_535
+DEFAULT_FRAME_SIZE = 16_384
+DEFAULT_TABLE_SIZE = 4_096
+MAX_WINDOW = (1 << 31) - 1
+MAX_STREAM_ID = (1 << 31) - 1
+
+DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
+    range(10)
+)
+
+ACK = END_STREAM = 0x1
+END_HEADERS = 0x4
+PADDED = 0x8
+HAS_PRIORITY = 0x20
+
+SETTINGS_HEADER_TABLE_SIZE = 1
+SETTINGS_ENABLE_PUSH = 2
+SETTINGS_MAX_CONCURRENT_STREAMS = 3
+SETTINGS_INITIAL_WINDOW_SIZE = 4
+SETTINGS_MAX_FRAME_SIZE = 5
+SETTINGS_MAX_HEADER_LIST_SIZE = 6
+# A setting of ours, from the range for experiments: the server takes PINGs as often as a client needs them.
+SETTINGS_TAKES_PINGS = 0xF11B
+# What our servers and clients send in a PING to see whether the other side lives.
+LIVE_PING = b"liftlive"
+
+# A trailer of ours: the server has done nothing for the call, so it can be made again.
+NOT_RUN = "liftbridge-not-run"
+
+_HEADER = struct.Struct(">HBBBL")
+_SETTING = struct.Struct(">HL")
+_UINT32 = struct.Struct(">L")
+_TWO_UINT32 = struct.Struct(">LL")
+
+Buffer = bytes | bytearray
+Frame = tuple[int, int, int, Buffer]
+"""(type, flags, stream id, payload)"""
+
+
+class ErrorCode(enum.IntEnum):
+    """Why a stream or a connection ends (RFC 9113, 7)."""
+
+    NO_ERROR = 0
+    PROTOCOL_ERROR = 1
+    INTERNAL_ERROR = 2
+    FLOW_CONTROL_ERROR = 3
+    SETTINGS_TIMEOUT = 4
+    STREAM_CLOSED = 5
+    FRAME_SIZE_ERROR = 6
+    REFUSED_STREAM = 7
+    CANCEL = 8
+    COMPRESSION_ERROR = 9
+    CONNECT_ERROR = 10
+    ENHANCE_YOUR_CALM = 11
+    INADEQUATE_SECURITY = 12
+    HTTP_1_1_REQUIRED = 13
+
+
+class ConnectionFailure(Exception):  # noqa: N818  # RFC 9113 calls it a connection error; that name is taken
+    """The peer broke HTTP/2 so that the connection cannot go on."""
+
+    def __init__(self, code: ErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class StreamFailure(Exception):  # noqa: N818
+    """The peer broke HTTP/2 in one stream; the others go on."""
+
+    def __init__(self, stream_id: int, code: ErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.stream_id = stream_id
+        self.code = code
+
+
+class FrameReader:
+    """Cuts a connection's bytes into frames, holding at most one incomplete frame."""
+
+    __slots__ = ("_max_frame_size", "_rest")
+
+    def __init__(self, max_frame_size: int) -> None:
+        self._max_frame_size = max_frame_size
+        self._rest = bytearray()
+
+    @property
+    def pending(self) -> bool:
+        """Whether a frame has begun and is not complete."""
+        return bool(self._rest)
+
+    def frames(self, received: Buffer) -> Iterator[Frame]:
+        """Yield the frames that `received` completes. Raises ConnectionFailure if one is too long."""
+        data: Buffer = received
+        if self._rest:
+            self._rest += received
+            data = self._rest
+        unpack = _HEADER.unpack_from
+        position, size = 0, len(data)
+        while size - position >= 9:
+            high, low, kind, flags, stream_id = unpack(data, position)
+            length = high << 8 | low
+            if length > self._max_frame_size:
+                raise ConnectionFailure(
+                    ErrorCode.FRAME_SIZE_ERROR,
+                    f"a frame of {length} bytes; the limit is {self._max_frame_size}",
+                )
+            end = position + 9 + length
+            if end > size:
+                break
+            yield kind, flags, stream_id & MAX_STREAM_ID, data[position + 9 : end]
+            position = end
+        if data is self._rest:
+            del self._rest[:position]
+        elif position < size:
+            self._rest += memoryview(data)[position:]
+
+
+def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
+    size = len(payload)
+    return _HEADER.pack(size >> 8, size & 0xFF, kind, flags, stream_id) + payload
+
+
+def settings(values: "dict[int, int]") -> bytes:
+    return frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*item) for item in values.items()))
+
+
+SETTINGS_ACK = frame(SETTINGS, ACK, 0)
+
+
+def rst_stream(stream_id: int, code: int) -> bytes:
+    return frame(RST_STREAM, 0, stream_id, _UINT32.pack(code))
+
+
+def window_update(stream_id: int, increment: int) -> bytes:
+    """Stream 0 is the connection."""
+    return frame(WINDOW_UPDATE, 0, stream_id, _UINT32.pack(increment))
+
+
+def goaway(last_stream_id: int, code: int, message: str = "") -> bytes:
+    return frame(GOAWAY, 0, 0, _TWO_UINT32.pack(last_stream_id, code) + message.encode()[:512])
+
+
+def parse_settings(payload: Buffer) -> "list[tuple[int, int]]":
+    """Return the settings of a SETTINGS frame. Raises ConnectionFailure if its length or a value is wrong."""
+    if len(payload) % 6:
+        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a SETTINGS frame of {len(payload)} bytes")
+    values: list[tuple[int, int]] = list(_SETTING.iter_unpack(payload))
+    for name, value in values:
+        if name == SETTINGS_ENABLE_PUSH and value > 1:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"SETTINGS_ENABLE_PUSH is {value}")
+        if name == SETTINGS_INITIAL_WINDOW_SIZE and value > MAX_WINDOW:
+            raise ConnectionFailure(ErrorCode.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE is {value}")
+        if name == SETTINGS_MAX_FRAME_SIZE and not DEFAULT_FRAME_SIZE <= value < 1 << 24:
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE is {value}")
+    return values
+
+
+def parse_uint32(payload: Buffer, name: str) -> int:
+    """Return the number that is the whole payload of a frame. Raises ConnectionFailure for another length."""
+    if len(payload) != 4:
+        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a {name} frame of {len(payload)} bytes")
+    value: int = _UINT32.unpack(payload)[0]
+    return value
+
+
+def without_padding(flags: int, payload: Buffer) -> Buffer:
+    """Remove the padding of a DATA or HEADERS payload. Raises ConnectionFailure if it is too long."""
+    if not flags & PADDED:
+        return payload
+    if not payload or payload[0] >= len(payload):
+        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "padding is longer than the frame")
+    return payload[1 : len(payload) - payload[0]]
+
+
+def header_block_fragment(flags: int, stream_id: int, payload: Buffer) -> tuple[Buffer, bool]:
+    """Return the header block part of a HEADERS frame and whether its priority names the stream itself.
+
+    Raises ConnectionFailure if the frame is too short for what its flags promise.
+    """
+    block = without_padding(flags, payload)
+    if not flags & HAS_PRIORITY:
+        return block, False
+    if len(block) < 5:
+        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, "a HEADERS frame is too short for its priority")
+    depends_on = _UINT32.unpack_from(block)[0] & MAX_STREAM_ID
+    return block[5:], depends_on == stream_id
+
+
+def check_priority(stream_id: int, payload: Buffer) -> None:
+    """Check a PRIORITY frame; priorities themselves are ignored, as RFC 9113 allows.
+
+    Raises ConnectionFailure for stream 0, and StreamFailure for a wrong length or a stream that depends on
+    itself.
+    """
+    if not stream_id:
+        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a PRIORITY frame for stream 0")
+    if len(payload) != 5:
+        raise StreamFailure(
+            stream_id, ErrorCode.FRAME_SIZE_ERROR, f"a PRIORITY frame of {len(payload)} bytes"
+        )
+    if _UINT32.unpack_from(payload)[0] & MAX_STREAM_ID == stream_id:
+        raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
+
+
+def header_text(value: str) -> bytes:
+    """Encode a string of a header block (RFC 7541, 5.2), without Huffman."""
+    data = value.encode()
+    size = len(data)
+    if size < 127:
+        return bytes((size,)) + data
+    size -= 127
+    length = bytearray((127,))
+    while size >= 128:
+        length.append(size & 127 | 128)
+        size >>= 7
+    length.append(size)
+    return bytes(length) + data
+
+
+def literal(name: str, value: str) -> bytes:
+    """Encode a header that enters no compression table, so that no state is shared with the peer."""
+    return b"\x00" + header_text(name) + header_text(value)

@@ -1,0 +1,132 @@
+"""The machine-readable reasons of errors, and the one table that finds a reason in an error's text.
+
+A gRPC status code is too coarse to act on: FAILED_PRECONDITION may mean that another server leads the
+partition or that it is paused. So every failed call has a reason in the trailer `liftbridge-reason`, and
+every negative ack in its field `reasonCode`. An error without a more specific reason has the name of its
+code.
+
+The original server and releases up to 0.3.0 send only a code and a text, and so do errors that one server
+relays from another. `reason_in_text` serves those. No other code classifies an error by its text.
+
+Invariants: a reason is never renamed or given another meaning. Servers keep sending the phrases in the table,
+because released clients match them. Names and other input of users cannot affect the result.
+
+docs/reference/errors.md describes the reasons for users.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from functools import lru_cache
+
+TRAILER = "liftbridge-reason"
+
+LED_ELSEWHERE = "Server not partition leader"
+"""The text of a NOT_LEADER error begins with this."""
+
+
+class Reason(str, enum.Enum):
+    """Why a call or a message was refused. Members compare equal to their names, which are what is sent."""
+
+    STREAM_NOT_FOUND = "STREAM_NOT_FOUND"
+    STREAM_DELETED = "STREAM_DELETED"
+    PARTITION_NOT_FOUND = "PARTITION_NOT_FOUND"
+    GROUP_NOT_FOUND = "GROUP_NOT_FOUND"
+    QUEUE_NOT_FOUND = "QUEUE_NOT_FOUND"
+    SERVER_NOT_FOUND = "SERVER_NOT_FOUND"
+
+    NOT_LEADER = "NOT_LEADER"
+    NO_CONTROLLER = "NO_CONTROLLER"
+    PARTITION_PAUSED = "PARTITION_PAUSED"
+    SUBJECT_MISSING = "SUBJECT_MISSING"
+    NOTHING_TO_CHANGE = "NOTHING_TO_CHANGE"
+
+    STOP_REACHED = "STOP_REACHED"
+    END_OF_READONLY = "END_OF_READONLY"
+    EMPTY_RANGE = "EMPTY_RANGE"
+
+    READONLY = "READONLY"
+    INCORRECT_OFFSET = "INCORRECT_OFFSET"
+    MESSAGE_TOO_LARGE = "MESSAGE_TOO_LARGE"
+    PUBLISH_AGAIN = "PUBLISH_AGAIN"
+    NATS_UNAVAILABLE = "NATS_UNAVAILABLE"
+    OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
+    EARLIER_MESSAGES_MISSING = "EARLIER_MESSAGES_MISSING"
+    PRODUCER_FORGOTTEN = "PRODUCER_FORGOTTEN"
+
+    def __str__(self) -> str:
+        return self.name
+
+
+# The names of gRPC status codes and of PublishAsyncError codes with which a phrase counts.
+_NOT_FOUND = ("NOT_FOUND",)
+_PRECONDITION = ("FAILED_PRECONDITION",)
+_EXHAUSTED = ("RESOURCE_EXHAUSTED",)
+_INVALID = ("INVALID_ARGUMENT", "BAD_REQUEST")
+_FAILED = ("UNKNOWN", "INTERNAL", "UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
+
+# The first row that matches counts. Each phrase has a space, so a stream name or a subject cannot contain it
+# even where a server does not quote them.
+_PHRASES: tuple[tuple[Reason, tuple[str, ...], str], ...] = (
+    (Reason.STREAM_DELETED, _NOT_FOUND, r"^(no such stream: |stream )'' was deleted"),
+    (Reason.STREAM_NOT_FOUND, _NOT_FOUND, r"^no such stream|^(no such partition: )?there is no stream"),
+    (Reason.PARTITION_NOT_FOUND, _NOT_FOUND, r"^no such partition"),
+    (Reason.GROUP_NOT_FOUND, _NOT_FOUND, r"^there is no consumer group"),
+    (Reason.QUEUE_NOT_FOUND, _NOT_FOUND, r"^stream '' has no queue"),
+    (Reason.SERVER_NOT_FOUND, _NOT_FOUND, r"^no such broker"),
+    (Reason.NOT_LEADER, _PRECONDITION, f"^{LED_ELSEWHERE}"),
+    (Reason.PARTITION_PAUSED, _PRECONDITION, r"^partition \d+ of stream '' is paused"),
+    (Reason.NO_CONTROLLER, _FAILED, r"^no known metadata leader"),
+    (Reason.SUBJECT_MISSING, _INVALID, r"^the stream needs a NATS subject$"),
+    (Reason.NOTHING_TO_CHANGE, _INVALID, r" is to be changed$"),
+    (Reason.STOP_REACHED, _EXHAUSTED, r"^the stop position is reached|^stop offset reached"),
+    (Reason.END_OF_READONLY, _EXHAUSTED, r"^end of readonly partition"),
+    (Reason.EMPTY_RANGE, _INVALID, r"^(the|a reverse) subscription would stop at |^stop offset is before"),
+    (Reason.EMPTY_RANGE, ("INTERNAL",), r"^the stop timestamp is before the first message"),
+    (
+        Reason.READONLY,
+        (*_PRECONDITION, "UNKNOWN"),
+        r"^(the partition|(partition \d+ of )?stream '') is readonly",
+    ),
+    (Reason.INCORRECT_OFFSET, ("UNKNOWN",), r"^incorrect expected offset$"),
+    (Reason.PRODUCER_FORGOTTEN, _FAILED, r"(^|: )its producer is not known any more"),
+    (Reason.EARLIER_MESSAGES_MISSING, _FAILED, r"(^|: )earlier messages of its producer are missing"),
+    (Reason.OUTCOME_UNKNOWN, _FAILED, r" may have been stored or not$"),
+    (Reason.PUBLISH_AGAIN, _FAILED, r"\bpublish again$"),
+    (Reason.MESSAGE_TOO_LARGE, _EXHAUSTED, r"^a request message of \d+ bytes|message larger than max"),
+    (
+        Reason.MESSAGE_TOO_LARGE,
+        (*_INVALID, *_FAILED),
+        r"(^|: )(the message (is larger than|takes \d+ bytes with its envelope)|maximum payload exceeded)",
+    ),
+    (Reason.NATS_UNAVAILABLE, _FAILED, r"\b(connection|connected) to NATS\b"),
+)
+_PATTERNS = tuple((reason, codes, re.compile(phrase, re.IGNORECASE)) for reason, codes, phrase in _PHRASES)
+
+# Servers quote what users have written, as `repr` does. An apostrophe inside a word begins no quotation. A
+# quotation may lack its end, because long texts are truncated.
+_QUOTATION = re.compile(r"""(?<!\w)(?:'(?:[^'\\]|\\.?)*(?:'|$)|"(?:[^"\\]|\\.?)*(?:"|$))""", re.DOTALL)
+_LONGEST_TEXT = 4096
+
+
+def without_quotations(text: str) -> str:
+    """Return a server's text with `''` in place of each name or value that it quotes."""
+    return _QUOTATION.sub("''", text)
+
+
+def reason_in_text(code: str, text: str) -> str:
+    """Return the reason of an error that has only a code and a text; `code` itself if there is no better one.
+
+    `code` is the name of a gRPC status code or of a `PublishAsyncError.Code`.
+    """
+    return _look_up(code, text[:_LONGEST_TEXT])
+
+
+@lru_cache(maxsize=256)  # a full disk refuses many messages with one text
+def _look_up(code: str, text: str) -> str:
+    words = without_quotations(text)
+    for reason, codes, pattern in _PATTERNS:
+        if code in codes and pattern.search(words):
+            return reason.value
+    return code

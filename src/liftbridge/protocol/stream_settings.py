@@ -1,0 +1,211 @@
+"""The settings of a stream. Each is declared here once, as a field of `StreamSettings`.
+
+The configuration of the server, the metadata, the API, the client, the command line and the console read the
+declarations. CONTRIBUTING.md tells how to add a setting.
+
+Invariant: the order decides which error a request with several invalid settings gets. It is also the order
+of the flags and of the output of `liftbridge stream`, where numbers come first, then switches, then words.
+
+Tests: tests/core/metadata/test_metadata_validation.py, tests/broker/api/test_stream_settings.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Literal, NamedTuple
+
+from liftbridge.util.quantities import INT64_MAX, MINUTE, SECOND
+
+INT32_MAX = 2**31 - 1
+
+
+class Setting(NamedTuple):
+    """A setting of a stream.
+
+    Attributes:
+        field: its name in the metadata and in `internal.proto`. Names of times end in _ms.
+        kind: a size is in bytes. A switch is on or off.
+        label: what the console calls it.
+        help: explains its flag; empty if it has none.
+        hint: says in a form of the console what to write.
+        maximum: the greatest value that its type in the API can have. The least is 0.
+        unlimited: whether 0 means that there is no limit. Requests may also say -1.
+        zero: what 0 means, in the words of the console.
+        words: what a word may be, each with its meaning for people.
+        shortest: the shortest time in ns that a configuration may have without a unit, except 0.
+        level: the feature level that a server needs to know it.
+        fixed: whether it cannot be changed later.
+    """
+
+    field: str
+    kind: Literal["size", "number", "duration", "switch", "word"]
+    label: str
+    help: str = ""
+    hint: str = ""
+    maximum: int = INT64_MAX
+    unlimited: bool = False
+    zero: str = "no limit"
+    words: Mapping[str, str] = {}  # nobody writes into it
+    shortest: int = 0
+    level: int = 0
+    fixed: bool = False
+
+    @property
+    def name(self) -> str:
+        """Its name in the client and in `cluster.proto`. In flags it has dashes."""
+        return self.field.removesuffix("_ms")
+
+    @property
+    def request_field(self) -> str:
+        """Its name in `CreateStreamRequest`, such as `retentionMaxAge`."""
+        first, *others = self.name.split("_")
+        return first + "".join(map(str.capitalize, others))
+
+
+def _setting(*about: Any, **more: Any) -> Any:
+    """Declare a setting with the attributes of `Setting`, apart from the first."""
+    return field(default=None, metadata={"setting": lambda name: Setting(name, *about, **more)})
+
+
+@dataclass(frozen=True, slots=True)
+class StreamSettings:
+    """The settings of a stream that override the server's. None means that the server's setting applies. 0
+    and False are settings."""
+
+    retention_max_bytes: int | None = _setting(
+        "size",
+        "Keep at most so much data",
+        "keep so much of a partition, such as 10GB; 0 for all",
+        "of each partition, such as 10GB; 0 for all",
+        unlimited=True,
+    )
+    retention_max_messages: int | None = _setting(
+        "number",
+        "Keep at most so many messages",
+        "keep so many messages of a partition, and the rest of their file; 0 for all",
+        "of each partition; 0 for all",
+        unlimited=True,
+    )
+    retention_max_age_ms: int | None = _setting(
+        "duration",
+        "Keep messages for",
+        "keep messages for so long, such as 7d; 0s for ever",
+        "such as 7d or 12h; 0s for ever",
+        unlimited=True,
+        zero="for ever",
+        shortest=MINUTE,
+    )
+    cleaner_interval_ms: int | None = _setting(
+        "duration", "Look for old messages every", "how often old messages are looked for", shortest=SECOND
+    )
+    segment_max_bytes: int | None = _setting(
+        "size", "Begin a new file at", "begin a new file at this size", "such as 256MiB"
+    )
+    segment_max_age_ms: int | None = _setting(
+        "duration", "Begin a new file after", "begin a new file after so long", "such as 1d", shortest=MINUTE
+    )
+    compact_enabled: bool | None = _setting(
+        "switch", "Keep only the newest message of each key", "keep only the newest message of each key"
+    )
+    compact_tombstones: bool | None = _setting(
+        "switch",
+        "An empty value deletes its key",
+        "delete a key when its newest message has an empty value",
+        level=2,
+    )
+    compact_max_goroutines: int | None = _setting(
+        "number", "Partitions compacted at a time", maximum=INT32_MAX
+    )
+    auto_pause_time_ms: int | None = _setting(
+        "duration",
+        "Pause when idle for",
+        "pause a partition that is idle for so long, 0s for never",
+        "such as 1h; 0s for never",
+        zero="never",
+        shortest=SECOND,
+    )
+    auto_pause_disable_if_subscribers: bool | None = _setting(
+        "switch", "Never pause while somebody subscribes", "do not pause while somebody subscribes"
+    )
+    min_isr: int | None = _setting(
+        "number",
+        "Replicas that must be in sync",
+        "replicas that must be in sync for messages to be committed",
+        "to commit messages",
+        maximum=INT32_MAX,
+    )
+    optimistic_concurrency_control: bool | None = _setting(
+        "switch", "Check the offset that publishers expect", "check the offset that a publisher expects"
+    )
+    dedup_window_ms: int | None = _setting(
+        "duration",
+        "Recognise repeated messages for",
+        "how long a repeated message (header Nats-Msg-Id) is recognised, such as 2m; 0s for never",
+        "by their header Nats-Msg-Id, such as 2m; 0s for never",
+        zero="never",
+        shortest=SECOND,
+        level=4,
+    )
+    nats_acks: bool | None = _setting(
+        "switch",
+        "Answer publishers like JetStream",
+        "answer plain NATS messages that have a reply subject as JetStream does",
+        level=4,
+    )
+    nats_plain: bool | None = _setting(
+        "switch",
+        "Send NATS subscribers ordinary messages",
+        "send NATS subscribers the value and headers of what gRPC clients publish, instead of an envelope",
+        level=5,
+    )
+    nats_zero_suffix: bool | None = _setting(
+        "switch",
+        "Record <subject>.0 in partition 0",
+        "with several partitions, record <subject>.0 in partition 0, as NATS's partition() mapping needs",
+        level=5,
+    )
+    encryption: bool | None = _setting("switch", "Encrypt on disk", "encrypt it on disk", fixed=True)
+    compression: str | None = _setting(
+        "word",
+        "Compression",
+        "how new files are stored",
+        words={"none": "none", "lz4": "lz4", "zstd": "zstd"},
+    )
+    sync_policy: str | None = _setting(
+        "word",
+        "Force messages to disk",
+        "when messages are forced to disk",
+        words={"always": "before each ack", "interval": "now and then", "never": "never"},
+    )
+
+    def given(self) -> dict[str, Any]:
+        """The settings that are not None, by their names here."""
+        return {name: value for name in FIELDS if (value := getattr(self, name)) is not None}
+
+
+FIELDS: dict[str, Setting] = {
+    each.name: each.metadata["setting"](each.name) for each in fields(StreamSettings)
+}
+"""The settings by their names in the metadata."""
+SETTINGS = {setting.name: setting for setting in FIELDS.values()}
+"""The settings by their names in the client."""
+FORM = (
+    "retention_max_age",
+    "retention_max_bytes",
+    "retention_max_messages",
+    "compact_enabled",
+    "compression",
+    "sync_policy",
+    "min_isr",
+    "auto_pause_time",
+    "segment_max_bytes",
+    "segment_max_age",
+    "compact_tombstones",
+    "dedup_window",
+    "nats_acks",
+    "nats_plain",
+    "optimistic_concurrency_control",
+    "encryption",
+)
+"""The settings that the forms of the console have, the most used ones first."""

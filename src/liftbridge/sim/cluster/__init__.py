@@ -1,0 +1,1 @@
+"""Simulates a whole cluster: consensus, metadata, replication, publishers and queue workers."""

@@ -1,0 +1,74 @@
+"""The state machine of a simulated cluster: the metadata, applied from Raft entries.
+
+It uses the real `ClusterState`. The components of the host are informed of each operation, and react later,
+so that applying an operation cannot fail.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+
+from liftbridge.core.metadata.operations import Operation, decode
+from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.core.raft import Entry, EntryKind
+from liftbridge.protocol.metadata_errors import MetadataError
+
+_PLACE = struct.Struct("<QQ")
+
+
+class Decoded:
+    """Decoded operations by their encoding, so that each one is decoded only once in a run."""
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, Operation] = {}
+
+    def __call__(self, data: bytes) -> Operation:
+        operation = self._known.get(data)
+        if operation is None:
+            operation = self._known[data] = decode(data)
+        return operation
+
+
+class MetadataMachine:
+    """The metadata after the entry `index`.
+
+    Attributes:
+        index, term: those of the last applied entry.
+        cluster: the state.
+        outcome: the result of the last operation, or the reason for its refusal.
+
+    Arguments:
+        decoded: shared by all brokers of a run.
+        applied: called for each applied operation, refused or not.
+    """
+
+    def __init__(
+        self, decoded: Decoded, applied: Callable[[int, Operation, Outcome | MetadataError], None]
+    ) -> None:
+        self.index = 0
+        self.term = 0
+        self.cluster = ClusterState()
+        self.outcome: Outcome | MetadataError | None = None
+        self._decoded = decoded
+        self._applied = applied
+
+    def apply(self, entry: Entry) -> None:
+        self.index, self.term = entry.index, entry.term
+        if entry.kind is not EntryKind.COMMAND:
+            return
+        operation = self._decoded(entry.data)
+        try:
+            self.outcome = self.cluster.apply(entry.index, operation)
+        except MetadataError as error:
+            self.outcome = error
+        self._applied(entry.index, operation, self.outcome)
+
+    def state(self) -> bytes:
+        """Return the state for `restore`."""
+        return _PLACE.pack(self.index, self.term) + self.cluster.snapshot()
+
+    def restore(self, state: bytes) -> None:
+        """Replace the state by one from `state`."""
+        self.index, self.term = _PLACE.unpack_from(state)
+        self.cluster.restore(state[_PLACE.size :])

@@ -1,0 +1,598 @@
+"""One partition on one broker of a simulated cluster: its log, and the state machine of its role.
+
+It carries out what the machines of `replication` return, on a simulated log and over the simulated network.
+It makes no decisions. The metadata decides the role, and the machine decides what to append, truncate, send
+and ack.
+
+Messages between a follower and its leader travel in one of two ways. A *stream* behaves like a connection:
+messages arrive in order, or the link breaks, which the follower notices by silence. With *datagrams*, each
+message may be late, duplicated or lost. Then a follower starts a new session after some time without a useful
+message.
+
+Invariants: a role ends before the next one begins. While the log is truncated and synced, nothing else uses
+it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+from liftbridge.core.metadata.model import Guarantees, Partition, PartitionKey, Stream
+from liftbridge.core.metadata.replica_operations import AlterIsr
+from liftbridge.core.metadata.replicas import Changed, Result
+from liftbridge.core.replication.follower import Append, Damaged, Follower, Refetch, Restart, Truncate, Wait
+from liftbridge.core.replication.isr import Unknown
+from liftbridge.core.replication.leader import Leader
+from liftbridge.core.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
+from liftbridge.sim.cluster.checks import known
+from liftbridge.sim.cluster.known_messages import NEXT
+from liftbridge.sim.cluster.messages import (
+    OUT_OF_ORDER,
+    Ack,
+    Copy,
+    Cursor,
+    Fetch,
+    FetchCursor,
+    Fetched,
+    FromLeader,
+    Publish,
+    PublishAll,
+    ToLeader,
+)
+from liftbridge.sim.cluster.replica_log import ReplicaLog, Stored
+from liftbridge.sim.disk import DiskFullError
+from liftbridge.sim.world import MILLISECOND
+
+if TYPE_CHECKING:
+    from liftbridge.sim.cluster.broker import Broker
+
+PRODUCER = 1_000_000  # the records of a producer are numbered from its number times this
+_FETCHED = 20  # records in an answer
+_WAITING = 200  # messages that wait for acks
+_QUESTIONS = 50  # waiting cursor requests
+_STASHED = 500  # messages of a link that wait for an earlier one
+
+
+class _Waiting(NamedTuple):
+    """An ack that is due when everything up to `offset` is committed, or on the leader's disk. `first` is the
+    offset of the message; a `copy` of it was not stored again."""
+
+    offset: int
+    publish: Publish
+    client: int
+    first: int
+    copy: bool = False
+
+
+class _Link:
+    """One end of a connection. The follower chooses its `number`. `last_received` is the time of the last
+    useful message. A `closed` one is no longer used."""
+
+    __slots__ = ("closed", "last_received", "number", "received", "sent", "stash")
+
+    def __init__(self, number: int, now: int) -> None:
+        self.number = number
+        self.last_received = now
+        self.closed = False
+        self.sent = 0
+        self.received = 0
+        self.stash: dict[int, ToLeader | FromLeader] = {}
+
+
+class Replica:
+    """A partition on a running broker.
+
+    Attributes:
+        broker, where: the broker and the partition. log: its log. story: its history in the checks. role: the
+            state machine; None without a leader, or while the log is being changed. partition: the metadata
+            that the role knows. epoch: leader epoch of the last role. guarantees: those of the stream.
+            fetches, exposed: for the checks; broker epoch, session and next offset of the newest fetch
+            position of each follower that counted, and the high watermark of a leader.
+    """
+
+    def __init__(self, broker: Broker, where: PartitionKey, log: ReplicaLog, high_watermark: int) -> None:
+        self.broker = broker
+        self.where = where
+        self.log = log
+        self.story = broker.checks.stories[where]
+        self.role: Leader | Follower | None = None
+        self.partition: Partition | None = None
+        self.epoch = 0
+        self.guarantees = Guarantees()
+        self.fetches: dict[str, tuple[int, int, int]] = {}
+        self.exposed = -1
+        self._high_watermark = high_watermark
+        self._busy = False  # while the log is being changed
+        self._flushing = False
+        self._stored_mark = high_watermark
+        self._links: dict[str, _Link] = {}  # of a leader, by follower
+        self._link: _Link | None = None  # of a follower
+        self._by_leader: deque[_Waiting] = deque()
+        self._by_all: deque[_Waiting] = deque()
+        self._cursors: dict[int, int] = {}
+        self._cursors_to = 0
+        # Time, client, request, and the committed records at that time, which only the checks know.
+        self._questions: deque[tuple[int, int, FetchCursor, int]] = deque(maxlen=_QUESTIONS)
+
+    # -- roles
+
+    def metadata(self, stream: Stream, partition: Partition, active: dict[str, int]) -> None:
+        """Handle a change of the metadata."""
+        self.guarantees = stream.guarantees
+        self.partition = partition
+        role = self.role
+        if role is not None and role.epoch == partition.leader_epoch:
+            if isinstance(role, Leader):
+                role.metadata(partition, active, self.broker.now)
+                self._commit()
+            else:
+                role.metadata(partition)
+            return
+        self.end_role()
+        if not self._busy:
+            self._begin(active)
+
+    def end_role(self) -> None:
+        """Step down. Nothing is acked any more."""
+        role, self.role = self.role, None
+        if role is None:
+            return
+        self._high_watermark = role.high_watermark
+        if isinstance(role, Leader):
+            role.retire()
+            for waiting in (*self._by_leader, *self._by_all):
+                self._refuse(waiting.client, waiting.publish, "the leader has stepped down")
+            self._by_leader.clear()
+            self._by_all.clear()
+            self._questions.clear()
+        self._links.clear()
+        self._link = None
+
+    @property
+    def proven(self) -> bool:
+        """Whether it may be elected: its replicated part has everything that its leader has committed."""
+        partition, name = self.partition, self.broker.name
+        if partition is None or name not in partition.isr or partition.leader in ("", name):
+            return True
+        return isinstance(self.role, Follower) and self.role.complete
+
+    def _begin(self, active: dict[str, int]) -> None:
+        """Take the role that the metadata assigns."""
+        partition, broker = self.partition, self.broker
+        assert partition is not None and self.role is None
+        if not partition.leader or partition.leader_epoch < self.epoch:
+            return
+        self.epoch = partition.leader_epoch
+        mark = min(self._high_watermark, self.log.next_offset - 1)
+        if partition.leader != broker.name:
+            self.role = Follower(
+                broker.name, broker.epoch, partition, self.log, high_watermark=mark, sessions=broker.sessions
+            )
+            broker.note("follow", self.epoch, partition.leader)
+            self._connect()
+            return
+        try:
+            batch = Stored(self.log.next_offset, partition.leader_epoch)
+            self.log.append(batch)
+        except DiskFullError:
+            broker.withdraw(self.where)
+            return
+        leader = Leader(
+            broker.name,
+            self.where[0],
+            partition,
+            self.guarantees,
+            self.log,
+            high_watermark=mark,
+            broker_epochs=active,
+            max_lag=broker.settings.max_lag,
+            now=broker.now,
+        )
+        self.role = leader
+        self.fetches = {}
+        self._cursors, self._cursors_to = {}, self.log.start_offset
+        broker.note("lead", self.epoch, self.log.next_offset, mark)
+        broker.checks.leads(self, leader)
+        broker.checks.appended(self, batch, led=True)
+        broker.report("lead", self)
+        self._commit()
+        self.flush()
+
+    def look(self) -> None:
+        """Periodic tasks: a leader proposes and sends, a follower reports its position."""
+        role = self.role
+        if isinstance(role, Leader):
+            if role.retired:
+                return
+            self._propose(role)
+            self._commit()
+            if self._questions:
+                self.broker.refresh()  # the earlier request may be lost
+            for name, link in list(self._links.items()):
+                link.closed = link.closed or self._silent(link)  # the follower reconnects
+                if not link.closed:
+                    self._send(role, name, beat=True)
+        elif role is not None and not role.damaged:
+            if self._link is not None and self._silent(self._link):
+                self._connect()
+            elif self._link is not None:
+                self._say(role.position())
+
+    def _silent(self, link: _Link) -> bool:
+        return self.broker.scheduler.now - link.last_received > self.broker.settings.silence
+
+    # -- disk
+
+    def flush(self) -> None:
+        """Sync the log if only synced data counts, or if it is due."""
+        if self._flushing or self._busy or not self.log.unsynced:
+            return
+        self._flushing = True
+        self.log.sync(self.broker.guarded(self._flushed))
+
+    def _flushed(self) -> None:
+        self._flushing = False
+        role = self.role
+        if isinstance(role, Leader):
+            self._commit()
+        elif role is not None:
+            self._say(role.progress())
+        if self.guarantees.synced:
+            self.flush()
+
+    def store_mark(self) -> None:
+        """Store the high watermark for the next process."""
+        mark = self.role.high_watermark if self.role is not None else self._high_watermark
+        if mark != self._stored_mark and not self.broker.disk_of(self.where).full:
+            self._stored_mark = mark
+            self.broker.disk_of(self.where).replace("mark", [mark])
+
+    def _cut(self, offset: int, *, drop: bool) -> None:
+        """Change the log, sync it, and continue."""
+        self.broker.checks.cuts(self, offset)
+        self.broker.note("drop" if drop else "cut", offset, self.log.next_offset)
+        try:
+            if drop:
+                self.log.restart(offset)
+            else:
+                self.log.truncate(offset)
+        except DiskFullError:
+            self._link = None
+            self.broker.later(50 * MILLISECOND, self._reconnect, self.role)
+            return
+        self._busy = True
+        self.log.sync(self.broker.guarded(self._is_cut))
+        self.broker.report("cut", self)
+
+    def _is_cut(self) -> None:
+        self._busy = False
+        role = self.role
+        if isinstance(role, Follower):
+            self._say(role.begin())
+        else:
+            self.broker.changed()
+
+    def retain(self, offset: int) -> None:
+        """Apply retention up to an offset."""
+        if not self._busy and not self.broker.disk_of(self.where).full:
+            self.log.retain(offset)
+            self.story.once.removed = max(self.story.once.removed, self.log.start_offset)
+
+    # -- leader
+
+    def stated(self, source: int, message: ToLeader) -> None:
+        """Handle a message of a follower."""
+        role, fetch = self.role, message.fetch
+        if not isinstance(role, Leader):
+            known = self.partition.leader_epoch if self.partition is not None else 0
+            early = fetch.leader_epoch > max(known, self.epoch) or (
+                fetch.leader_epoch == known and role is None
+            )
+            reason = Fence.UNKNOWN_LEADER_EPOCH if early else Fence.NOT_LEADING
+            fenced = Fenced(known, fetch.session, reason)
+            self.broker.send(source, FromLeader(self.where, message.link, 0, fenced, ()))
+            return
+        link = self._links.get(fetch.broker)
+        if link is None or message.link > link.number:
+            link = self._links[fetch.broker] = _Link(message.link, self.broker.scheduler.now)
+        if message.link < link.number or link.closed:
+            return
+        for each in self._arrived(link, message):
+            assert isinstance(each, ToLeader)
+            self._answer(role, each.fetch)
+
+    def _arrived(self, link: _Link, message: ToLeader | FromLeader) -> list[ToLeader | FromLeader]:
+        """Return the messages of a link that can be handled now, in order."""
+        now = self.broker.scheduler.now
+        if self.broker.settings.datagrams:
+            if isinstance(message, ToLeader) or message.batches:
+                link.last_received = now  # other messages do not prove that nothing was lost
+            return [message]
+        if message.number == link.received:
+            link.last_received = now
+            link.received += 1
+            found = [message]
+            while link.stash and link.received in link.stash:
+                found.append(link.stash.pop(link.received))
+                link.received += 1
+            return found
+        if message.number > link.received and len(link.stash) < _STASHED:
+            link.stash[message.number] = message
+        return []
+
+    def _answer(self, leader: Leader, fetch: FetchPosition) -> None:
+        if self.role is not leader:
+            return
+        before = known(leader, fetch.broker)
+        answer = leader.handle_fetch(fetch, self.broker.now)
+        self.broker.checks.answered(self, leader, fetch, answer, before)
+        self._reply(fetch.broker, answer, ())
+        if not isinstance(answer, Fenced):
+            self._commit()
+            self._send(leader, fetch.broker)
+
+    def _reply(self, name: str, message: ToFollower, batches: list[Stored] | tuple[()]) -> None:
+        link = self._links.get(name)
+        if link is not None and not link.closed:
+            number = link.sent
+            link.sent += 1
+            target = self.broker.number_of(name)
+            self.broker.send(target, FromLeader(self.where, link.number, number, message, batches))
+
+    def _send(self, leader: Leader, name: str, *, beat: bool = False) -> None:
+        """Send missing batches to a follower, within its window. `beat`: send at least a heartbeat."""
+        settings, log = self.broker.settings, self.log
+        while (place := leader.send_from(name)) is not None:
+            batches: list[Stored] = []
+            ahead = place.next_offset - leader.followers[name].next_offset
+            if ahead < settings.window and place.next_offset >= log.start_offset:
+                batches = log.behind(place.next_offset, place.last_epoch, settings.batches)
+            if not batches and not beat:
+                return
+            data = leader.data(name, place.session, [batch.span for batch in batches], self.broker.now)
+            if data is None:
+                return
+            self._reply(name, data, batches)
+            if beat or not batches:
+                return
+
+    def _commit(self) -> None:
+        """The high watermark may have moved. Send the acks."""
+        leader = self.role
+        if not isinstance(leader, Leader):
+            return
+        before = leader.high_watermark
+        moved = leader.commit() > before
+        self.broker.checks.looked(self)
+        limits = leader.acks(self.broker.lease, self.broker.now)
+        for waiting, limit in ((self._by_leader, limits.leader), (self._by_all, limits.all)):
+            while waiting and waiting[0].offset <= limit:
+                self._ack(waiting.popleft())
+        if self._questions:
+            self.answer_questions()
+        if moved:
+            self.broker.report("commit", self)
+
+    def _ack(self, waiting: _Waiting) -> None:
+        publish, first = waiting.publish, waiting.first
+        policy = "all" if waiting.copy else publish.policy
+        for offset, record in enumerate(publish.records, first):
+            expected = publish.expected if offset == first else -1
+            self.broker.checks.acks(self, offset, record, policy, expected)
+        self.broker.checks.copies += waiting.copy
+        self.broker.note("ack", "copy" if waiting.copy else policy, first, publish.records)
+        self.broker.report("ack", self)
+        self.broker.send(waiting.client, Ack(publish.number, first, ""))
+
+    def _refuse(self, client: int, publish: Publish, why: str) -> None:
+        if publish.policy != "none":
+            self.broker.send(client, Ack(publish.number, -1, why))
+
+    def publish(self, client: int, publish: Publish) -> None:
+        """Handle a client's message. Only leaders receive them from NATS."""
+        leader, log = self.role, self.log
+        if not isinstance(leader, Leader) or leader.retired:
+            self._refuse(client, publish, "not the leader")
+            return
+        if publish.policy == "all" and leader.under_min_isr:
+            self._refuse(client, publish, "too few in-sync replicas")
+            return
+        if len(self._by_all) + len(self._by_leader) >= _WAITING:
+            self._refuse(client, publish, "too many messages wait")
+            return
+        if (publish.message_id or publish.place) and (found := self._find(publish)) != NEXT:
+            if found >= 0:
+                self._recognised(client, publish, found)
+            else:
+                self.broker.note("gap", leader.epoch, publish.place, publish.records)
+                self._refuse(client, publish, OUT_OF_ORDER)
+            return
+        if publish.expected not in (-1, log.next_offset):
+            self._refuse(client, publish, "incorrect expected offset")
+            return
+        batch = Stored(log.next_offset, leader.epoch, publish.records, publish.message_id, publish.place)
+        try:
+            log.append(batch)
+        except DiskFullError:
+            self._refuse(client, publish, "the disk is full")
+            return
+        self.broker.note("append", leader.epoch, batch.first, publish.records, publish.place or "")
+        self.broker.checks.appended(self, batch, led=True)
+        if publish.policy != "none":
+            waiting = self._by_all if publish.policy == "all" else self._by_leader
+            waiting.append(_Waiting(log.next_offset - 1, publish, client, batch.first))
+        for name, link in list(self._links.items()):
+            if not link.closed:
+                self._send(leader, name)
+        self._commit()
+        if self.guarantees.synced:
+            self.flush()
+
+    def publish_all(self, client: int, messages: PublishAll) -> None:
+        """Handle messages of a connection in their order."""
+        for publish in messages.messages:
+            self.publish(client, publish)
+
+    def copied(self, client: int, copy: Copy) -> None:
+        """Handle a copy from NATS. Only other partitions than that of its mark store it."""
+        if not self._is_own(copy):
+            publish = copy.publish._replace(where=self.where, policy="none", expected=-1)
+            self.publish(client, publish._replace(message_id=publish.records[0]))
+
+    def _is_own(self, copy: Copy) -> bool:
+        return copy.publish.where == self.where
+
+    def _find(self, publish: Publish) -> int:
+        """Return the offset of a message that the log has, or NEXT or GAP."""
+        if publish.place is None:
+            return self.log.ids.find(publish.message_id, self.broker.now)
+        return self.log.producers.find(*publish.place, self.broker.now)
+
+    def _recognised(self, client: int, publish: Publish, first: int) -> None:
+        """Ack a copy of the message at `first`, as soon as everything up to now is committed."""
+        if publish.policy != "none":
+            self._by_all.append(_Waiting(self.log.next_offset - 1, publish, client, first, copy=True))
+            self._commit()
+
+    # -- ISR
+
+    def _propose(self, leader: Leader) -> None:
+        change = leader.propose(self.broker.now)
+        if change is None:
+            return
+        self.broker.note("propose", [name for name, _ in change.isr], change.epoch)
+        self.broker.report("propose", self)
+
+        def on_answer(outcome: object) -> None:
+            if self.role is leader:
+                result = outcome.results[0] if isinstance(outcome, Changed) else Unknown.UNKNOWN
+                assert isinstance(result, Result | Unknown)
+                leader.resolve(change, result, self.broker.now)
+                self._commit()
+
+        self.broker.request(AlterIsr((change,)), on_answer)
+
+    # -- follower
+
+    def _connect(self) -> None:
+        role = self.role
+        assert isinstance(role, Follower)
+        self._link = _Link(self.broker.new_link(), self.broker.scheduler.now)
+        if not self._busy:
+            self._say(role.begin())
+
+    def _reconnect(self, role: object) -> None:
+        if self.role is role and isinstance(role, Follower) and not role.damaged:
+            self._connect()
+
+    def _say(self, fetch: FetchPosition | None) -> None:
+        link = self._link
+        if fetch is None or link is None or self._busy or self.partition is None:
+            return
+        number = link.sent
+        link.sent += 1
+        target = self.broker.number_of(self.partition.leader)
+        self.broker.send(target, ToLeader(self.where, link.number, number, fetch))
+
+    def received(self, source: int, message: FromLeader) -> None:
+        """Handle a message of the leader."""
+        link, role = self._link, self.role
+        if not isinstance(role, Follower) or link is None:
+            return
+        if message.link != link.number and not self.broker.settings.datagrams:
+            return
+        if isinstance(message.message, Fenced):  # possibly from a broker without a link
+            self._act(role, message)
+            return
+        for each in self._arrived(link, message):
+            assert isinstance(each, FromLeader)
+            if self._link is link:
+                self._act(role, each)
+
+    def _act(self, follower: Follower, message: FromLeader) -> None:
+        if self.role is not follower or self._busy:
+            return
+        action = follower.receive(message.message)
+        if isinstance(action, Append):
+            self._append(follower, message, action.count)
+        elif isinstance(action, Truncate):
+            self._cut(action.offset, drop=False)
+        elif isinstance(action, Restart):
+            self._cut(action.offset, drop=True)
+        elif isinstance(action, Refetch):
+            if self.broker.settings.datagrams:
+                self._link = None  # not at once, otherwise reordered messages would make it reconnect forever
+                self.broker.later(5 * MILLISECOND, self._reconnect, follower)
+            elif action.reason is not None:
+                self.broker.checks.fail(f"{self.broker.name} got what does not fit: {action.reason}")
+            else:
+                self._connect()
+        elif isinstance(action, Wait):
+            self._link = None
+            if action.retry:
+                self.broker.later(30 * MILLISECOND, self._reconnect, follower)
+        elif isinstance(action, Damaged):
+            self.broker.checks.fail(f"J-14: {self.broker.name} takes its log for damaged: {action}")
+        if self.role is follower:
+            self.broker.checks.looked(self)
+
+    def _append(self, follower: Follower, message: FromLeader, count: int) -> None:
+        assert isinstance(message.message, Data)
+        try:
+            for batch in message.batches[len(message.batches) - count :]:
+                self.log.append(batch)
+                self.broker.checks.appended(self, batch, led=False)
+        except DiskFullError:
+            self._link = None
+            self.broker.later(50 * MILLISECOND, self._reconnect, follower)
+            return
+        follower.appended()
+        self._say(follower.progress())
+        if self.guarantees.synced:
+            self.flush()
+
+    # -- reads
+
+    def fetch(self, client: int, fetch: Fetch) -> None:
+        """Handle a request for committed records, which followers serve, too."""
+        role, log = self.role, self.log
+        follower = isinstance(role, Follower)
+        if role is None or (isinstance(role, Follower) and not role.readable):
+            return
+        start = max(fetch.offset, log.start_offset)
+        end = min(role.high_watermark + 1, start + _FETCHED)
+        records = list(log.records(start, end)) if end > start else []
+        self.broker.checks.read(self, start, records)
+        answer = Fetched(fetch.number, start, log.start_offset, records, follower)
+        self.broker.send(client, answer)
+
+    def cursor(self, client: int, fetch: FetchCursor) -> None:
+        """Handle a request for the newest record of a producer, after it is certain that no other broker led
+        then."""
+        if isinstance(self.role, Leader):
+            committed = self.broker.checks.committed(self.where)
+            self._questions.append((self.broker.now, client, fetch, committed))
+            self.broker.refresh()
+
+    def answer_questions(self) -> None:
+        """Answer the requests for which all metadata is applied that was committed when they arrived, as
+        `broker/internal_streams/cursors.py` does."""
+        leader, questions, log = self.role, self._questions, self.log
+        if not isinstance(leader, Leader) or not (leader.established and self._leads(leader)):
+            return
+        while questions and questions[0][0] <= self.broker.refreshed_at:
+            _, client, fetch, committed = questions.popleft()
+            self.broker.checks.newest(self, committed)
+            start = max(self._cursors_to, log.start_offset)
+            self._cursors_to = max(start, leader.high_watermark + 1)
+            for _, each in log.records(start, self._cursors_to):
+                producer = each // PRODUCER
+                self._cursors[producer] = max(each, self._cursors.get(producer, 0))
+            self.broker.send(client, Cursor(fetch.number, self._cursors.get(fetch.producer, 0)))
+
+    def _leads(self, leader: Leader) -> bool:
+        """Whether it still leads, including applied metadata that was not processed yet."""
+        stream = self.broker.machine.cluster.stream_by_id(self.where[0])
+        epoch = None if stream is None else stream.partitions[self.where[1]].leader_epoch
+        return epoch == leader.epoch and not leader.retired

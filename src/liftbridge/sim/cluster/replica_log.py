@@ -1,0 +1,250 @@
+"""The log of one replica on a simulated disk: batches of numbers, epochs, and what is synced.
+
+It follows the rules of the real log (`log/`) as far as replication can observe them. Batches are consecutive.
+An epoch starts with a batch without records. A process sees its writes at once. After a power failure a
+prefix of the writes remains, which contains everything synced. Each batch says how many earlier ones were
+synced when it was written. So a start can tell an incomplete end, which it truncates, from damage to synced
+batches (`lost`). Retention only hides batches, which stay on the disk.
+
+Invariants: after it was read, a log is repaired and synced before anything relies on it. After a truncation,
+it is synced before anything else happens. A loss is recorded on disk before its trace is removed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from liftbridge.core.replication.messages import Batch
+from liftbridge.sim.cluster.known_messages import MessageIds, Place, Producers
+from liftbridge.sim.disk import DAMAGED, Disk
+
+LOG = "log"
+START = "start"
+LOST = "lost"
+_FIRST = attrgetter("first")
+_BATCH_BYTES, _RECORD_BYTES = 50, 10
+
+
+class Stored(NamedTuple):
+    """A batch: its first offset, leader epoch and records. Without records it marks the beginning of an
+    epoch. The records are one message, which may have an id (0 for none) or a place."""
+
+    first: int
+    epoch: int
+    records: tuple[int, ...] = ()
+    message_id: int = 0
+    place: Place | None = None
+
+    @property
+    def next_offset(self) -> int:
+        """The offset behind its last record."""
+        return self.first + len(self.records)
+
+    @property
+    def span(self) -> Batch:
+        count = len(self.records)
+        return Batch(self.first, self.first + count, self.epoch, _BATCH_BYTES + _RECORD_BYTES * count)
+
+
+class ReplicaLog:
+    """A `LogView` with the operations that change it. It is read from the disk.
+
+    Attributes:
+        start_offset, next_offset, synced_offset: as in `LogView`.
+        lost: whether synced records have been lost; kept until `forgive`.
+        batches: all of them, also those that retention has removed.
+        ids, producers: the messages that would be recognised if they came again.
+    """
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        self.lost = bool(disk.read(LOST))
+        self._tail = -1  # number of good records in the file, if it has to be cut there
+        self.batches: list[Stored] = []
+        self.ids = MessageIds()
+        self.producers = Producers()
+        self._base = 0  # offset of the first of `_records`
+        self._records: list[tuple[int, int]] = []  # epoch and record, by offset
+        self._starts: list[tuple[int, int]] = []  # (epoch, first offset), oldest first
+        self._epochs: tuple[tuple[int, int], ...] | None = None
+        self._cuts = 0
+        self.next_offset = 0
+        self._recover()
+        found = disk.read(START)
+        self.start_offset = min(found[0], self.next_offset) if found else self._base
+        self.start_offset = max(self.start_offset, self._base)
+        self._synced = 0  # batches that are on the disk
+        self.synced_offset = self._base
+
+    def _recover(self) -> None:
+        records = self._disk.read(LOG)
+        if not records:
+            self._disk.append(LOG, (0, 0))
+            return
+        good = next((at for at, record in enumerate(records) if record is DAMAGED), len(records))
+        proven = max((record[1] for record in records if record is not DAMAGED), default=0)
+        if good < proven:
+            self.lost = True
+            self._disk.replace(LOST, [True])
+        if good == 0:
+            self._tail = 0
+            return
+        self._base = self.next_offset = records[0][0]
+        for at in range(1, good):
+            batch = records[at][0]
+            if batch.first != self.next_offset or (self.batches and batch.epoch < self.last_epoch):
+                good = at  # the cut before it was lost
+                break
+            self._add(batch)
+        if good < len(records):
+            self._tail = good
+
+    def mend(self, done: Callable[[], None]) -> None:
+        """Cut off damaged records, once the disk has a note that something is lost, and sync; then call
+        `done`."""
+
+        def cut() -> None:
+            if self._tail == 0:
+                self._disk.replace(LOG, [(0, 0)])
+            elif self._tail > 0:
+                self._disk.cut(LOG, self._tail)
+            self.sync(done)
+
+        if self.lost:
+            self._disk.sync(cut)
+        else:
+            cut()
+
+    def forgive(self) -> None:
+        """The loss is known elsewhere, so forget it here."""
+        if self.lost:
+            self.lost = False
+            self._disk.delete(LOST)
+
+    # -- reads
+
+    @property
+    def last_epoch(self) -> int:
+        """As in `LogView`."""
+        return self.batches[-1].epoch if self.batches else 0
+
+    @property
+    def epochs(self) -> Sequence[tuple[int, int]]:
+        """As in `LogView`."""
+        if self._epochs is None:
+            start = self.start_offset
+            found = [(epoch, max(first, start)) for epoch, first in self._starts]
+            while len(found) > 1 and found[1][1] <= start:
+                del found[0]
+            self._epochs = tuple(found)
+        return self._epochs
+
+    @property
+    def unsynced(self) -> bool:
+        """Whether a sync would make more records durable."""
+        return self._synced < len(self.batches)
+
+    def record(self, offset: int) -> tuple[int, int] | None:
+        """Return epoch and record at an offset, or None if the log has none there or retention has removed
+        it."""
+        if self.start_offset <= offset < self.next_offset:
+            return self._records[offset - self._base]
+        return None
+
+    def records(self, start: int, end: int) -> Sequence[tuple[int, int]]:
+        """Return epochs and records from `start` to just before `end`. Both must be within the log."""
+        return self._records[start - self._base : end - self._base]
+
+    def behind(self, offset: int, epoch: int, limit: int) -> list[Stored]:
+        """Return at most `limit` batches that follow a log with that end in that epoch, as `SendFrom`
+        says."""
+        batches = self.batches
+        at = bisect_left(batches, offset, key=_FIRST)
+        while at < len(batches):
+            batch = batches[at]
+            if batch.records or batch.first > offset or batch.epoch > epoch:
+                break
+            at += 1
+        return batches[at : at + limit]
+
+    def between(self, start: int, end: int) -> Sequence[Stored]:
+        """Return the batches that begin from `start` to just before `end`."""
+        return self.batches[
+            bisect_left(self.batches, start, key=_FIRST) : bisect_left(self.batches, end, key=_FIRST)
+        ]
+
+    # -- changes; all raise DiskFullError and FuseError
+
+    def append(self, batch: Stored) -> None:
+        assert batch.first == self.next_offset, (batch, self.next_offset)
+        assert batch.epoch >= self.last_epoch, (batch, self.last_epoch)
+        self._disk.append(LOG, (batch, self._synced + 1))
+        self._add(batch)
+
+    def _add(self, batch: Stored) -> None:
+        if not self._starts or batch.epoch > self._starts[-1][0]:
+            self._starts.append((batch.epoch, batch.first))
+            self._epochs = None
+        self.batches.append(batch)
+        self._records.extend((batch.epoch, record) for record in batch.records)
+        self.next_offset = batch.next_offset
+        if batch.message_id:
+            self.ids.add(batch.message_id, batch.first, 0)
+        elif batch.place is not None:
+            self.producers.add(*batch.place, batch.first, 0)
+
+    def sync(self, done: Callable[[], None]) -> None:
+        """Sync. Then `synced_offset` has moved, and `done` is called."""
+        cuts, count = self._cuts, len(self.batches)
+
+        def over() -> None:
+            if cuts == self._cuts and count > self._synced:
+                self._synced = count
+                self.synced_offset = self.batches[count - 1].next_offset
+            done()
+
+        self._disk.sync(over)
+
+    def truncate(self, offset: int) -> None:
+        """Cut the log at an offset, with entries there that have no records. A sync must follow."""
+        at = bisect_right(self.batches, offset, key=_FIRST)
+        while at and (
+            self.batches[at - 1].next_offset > offset
+            or (self.batches[at - 1].first == offset and not self.batches[at - 1].records)
+        ):
+            at -= 1
+        self._disk.cut(LOG, 1 + at)
+        del self.batches[at:]
+        self.next_offset = self.batches[-1].next_offset if self.batches else self._base
+        del self._records[self.next_offset - self._base :]
+        self.ids.truncate(self.next_offset)
+        self.producers.truncate(self.next_offset)
+        last = self.last_epoch
+        while self._starts and self._starts[-1][0] > last:
+            self._starts.pop()
+        self._epochs = None
+        self._cuts += 1
+        self._synced = min(self._synced, at)
+        self.synced_offset = min(self.synced_offset, self.next_offset)
+
+    def restart(self, offset: int) -> None:
+        """Remove everything, and begin at an offset. A sync must follow."""
+        self._disk.replace(LOG, [(offset, 0)])
+        self._disk.replace(START, [offset])
+        self._base = self.next_offset = self.start_offset = self.synced_offset = offset
+        self.batches, self._records, self._starts, self._epochs = [], [], [], None
+        self.ids, self.producers = MessageIds(), Producers()
+        self._synced = 0
+        self._cuts += 1
+
+    def retain(self, offset: int) -> None:
+        """Remove the synced batches before the one that has `offset`, as retention does."""
+        offset = min(offset, self.synced_offset)
+        at = bisect_right(self.batches, offset, key=_FIRST)
+        if at and self.batches[at - 1].first > self.start_offset:
+            self.start_offset = self.batches[at - 1].first
+            self._epochs = None
+            self._disk.replace(START, [self.start_offset])

@@ -1,0 +1,1 @@
+"""Simulates the Raft core alone."""

@@ -1,0 +1,285 @@
+"""A simulated Raft cluster with its clients, and an operator who changes its members.
+
+Clients send numbered commands one after another. Without an answer, they try another node, as real clients
+do. The checks compare the cluster with the answers that clients got. The operator replaces nodes whose disks
+are lost, and adds and removes members, always through the leader.
+
+Invariant: the operator never removes a disk if the remaining voters with disks would be no majority. No
+consensus protocol survives that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from liftbridge.core.metadata.revision import RANDOM_BITS, Revision
+from liftbridge.core.raft import Members, NodeId, Options, Refusal, Snapshot, SnapshotMeta
+from liftbridge.sim.disk import Files
+from liftbridge.sim.raft.checks import Checks
+from liftbridge.sim.raft.host import Host
+from liftbridge.sim.raft.machine import Machine, command
+from liftbridge.sim.world import MILLISECOND, World
+
+_READS = 40 * MILLISECOND  # between reads, on average
+_TIMEOUT = 300 * MILLISECOND  # of a client with one host
+
+
+@dataclass
+class _Client:
+    """A client that sends commands; `number` is that of the current one, `attempt` counts the tries of
+    all."""
+
+    name: int
+    number: int = 0
+    attempt: int = 0
+    tries: int = 0
+
+
+class RaftCluster:
+    """Hosts with nodes, and clients, in a world.
+
+    Attributes:
+        hosts: all machines, also those without a member.
+        checks: the checks of the run.
+        operations: how many commands and reads clients have begun.
+        acked: how many commands were acked.
+        proposing: whether clients begin new commands.
+        wiped: nodes whose disks are gone, until they are removed from the members.
+        revisions: the revision of each host's data, as the others know it.
+        copies: backups of the disks of hosts, with their nodes and revisions.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        *,
+        voters: int,
+        spare: int,
+        options: Options,
+        snapshot_every: int,
+        clients: int,
+        pause: int,
+        power: bool,
+    ) -> None:
+        """Make `voters` initial members, `spare` machines without a node, and clients that wait up to `pause`
+        us between commands."""
+        self.world = world
+        self.checks = Checks(world, power=power)
+        self.operations = 0
+        self.acked = 0
+        self.proposing = True
+        self.wiped: set[NodeId] = set()
+        self.revisions: dict[int, int] = {}
+        self.copies: dict[int, tuple[NodeId, int, Files]] = {}
+        self._pause = pause
+        self._places: dict[NodeId, int] = {}
+        self.hosts = [
+            Host(world, self.checks, options, snapshot_every, self._places.get) for _ in range(voters + spare)
+        ]
+        members = Members(frozenset((number + 1) * 100 + 1 for number in range(voters)))
+        machine = Machine()
+        machine.index = machine.term = 1
+        self.checks.bootstrap(1, 1, machine.chain)
+        first = Snapshot(SnapshotMeta(1, 1, members), machine.state())
+        for host in self.hosts[:voters]:
+            self._found(host, first)
+        for name in range(1, clients + 1):
+            client = _Client(name)
+            world.scheduler.after(self._some(pause), self._next, client)
+        world.scheduler.after(_READS, self._reading)
+
+    def _found(self, host: Host, snapshot: Snapshot | None) -> None:
+        host.found(snapshot)
+        assert host.node is not None
+        self._places[host.node] = host.number
+
+    def _some(self, most: int) -> int:
+        return int(self.world.random.random() * most)
+
+    # ---- nodes ----
+
+    @property
+    def leader(self) -> Host | None:
+        """The running leader of the newest term, if there is one."""
+        leaders = [host for host in self.hosts if host.core is not None and host.core.is_leader]
+        return max(leaders, key=lambda host: host.core.term if host.core else 0, default=None)
+
+    @property
+    def members(self) -> Members:
+        """The members according to the newest leader, or else to the node with the newest log."""
+        cores = [host.core for host in self.hosts if host.core is not None]
+        if not cores:
+            return Members()
+        return max(cores, key=lambda core: (core.is_leader, core.log.last_term, core.log.last_index)).members
+
+    def host_of(self, node: NodeId) -> Host | None:
+        """Return the host of a node, unless its disk is gone."""
+        number = self._places.get(node)
+        if number is None or self.hosts[number].node != node:
+            return None
+        return self.hosts[number]
+
+    # ---- clients ----
+
+    def _next(self, client: _Client) -> None:
+        if self.proposing:
+            self.operations += 1
+            client.number += 1
+            client.tries = 0
+            self._try(client, client.number)
+        else:
+            self.world.scheduler.after(self._pause, self._next, client)
+
+    def _try(self, client: _Client, number: int) -> None:
+        """Propose a command to a host that leads or believes so, else to any host."""
+        client.attempt += 1
+        client.tries += 1
+        attempt = client.attempt
+
+        def on_answer(index: int | None) -> None:
+            if attempt != client.attempt:
+                return
+            client.attempt += 1
+            if index is None:
+                self.world.scheduler.after(self._some(50 * MILLISECOND), self._again, client, client.attempt)
+                return
+            self.checks.ack(client.name, number, index)
+            self.acked += 1
+            self.world.note("ack", f"{client.name}:{number}", index)
+            self.world.scheduler.after(self._some(self._pause), self._next, client)
+
+        random = self.world.random
+        leaders = [host for host in self.hosts if host.core is not None and host.core.is_leader]
+        host = random.choice(leaders or self.hosts)
+        proposed = host.propose(command(client.name, number), on_answer)
+        timeout = _TIMEOUT if proposed else self._some(40 * MILLISECOND)
+        if attempt == client.attempt:
+            self.world.scheduler.after(timeout, self._again, client, attempt)
+
+    def _again(self, client: _Client, attempt: int) -> None:
+        if attempt != client.attempt:
+            return
+        if client.tries > 8 and self.world.random.random() < 0.3:
+            client.attempt += 1  # given up; the command may have been applied or not
+            self._next(client)
+        else:
+            self._try(client, client.number)
+
+    def _reading(self) -> None:
+        self.read()
+        self.world.scheduler.after(self._some(2 * _READS), self._reading)
+
+    def read(self) -> None:
+        """Read from every host that believes that it leads."""
+        self.operations += 1
+        for host in self.hosts:
+            if host.core is not None and host.core.is_leader:
+                host.read(self.checks.floor)
+
+    # ---- operator ----
+
+    def change(self, what: str, node: NodeId) -> int | Refusal | None:
+        """Ask all hosts that believe that they lead to `add`, `promote`, `demote` or `remove` a node. Return
+        the last answer.
+        """
+        result: int | Refusal | None = None
+        if what in ("demote", "remove") and self.wiped and node not in self.wiped:
+            return None  # all nodes that still have a disk are needed
+        for host in self.hosts:
+            core = host.core
+            if core is None or host.stopped or not core.is_leader:
+                continue
+            if what == "add":
+                result = core.add_learner(node)
+            elif what == "promote":
+                result = core.promote(node)
+            elif what == "demote":
+                result = core.demote(node)
+            else:
+                result = core.remove(node)
+            self.world.note("members", host.number, what, node, result)
+            host.work()
+        return result
+
+    def join(self, host: Host) -> None:
+        """Give a machine without a member a new node. A later `tend` adds it to the members."""
+        if host.runs:
+            return
+        self._found(host, None)
+
+    def may_lose(self, node: NodeId) -> bool:
+        """Return whether a disk can go: a majority of the voters, in every node's view, must keep theirs."""
+        gone = self.wiped | {node}
+        for host in self.hosts:
+            if host.core is not None:
+                voters = host.core.members.voters
+                if voters and len(voters - gone) < len(voters) // 2 + 1:
+                    return False
+        return True
+
+    def wipe(self, host: Host) -> bool:
+        """Replace the disk of a machine, for a new node; return whether that was possible."""
+        node = host.node
+        if (
+            node is None
+            or not self.may_lose(node)
+            or any(other.core is None for other in self.hosts if other.node)
+        ):
+            return False
+        self.world.note("wipe", host.number, node)
+        host.kill()
+        self.wiped.add(node)
+        self._found(host, None)
+        return True
+
+    def back_up(self, host: Host) -> None:
+        """Back up the disk of a machine. Then its data gets a new revision, and all others know it."""
+        if host.node is None or host.core is None:
+            return
+        revision = Revision(self.revisions.get(host.number, 0))
+        self.copies[host.number] = host.node, revision.own, host.disk.copy()
+        revision.issue(revision.following(self.world.random.getrandbits(RANDOM_BITS)))
+        self.revisions[host.number] = revision.own
+
+    def restore(self, host: Host) -> bool:
+        """Restore the backup and start. A node that finds its data too old becomes a new node. Return False
+        if that is not possible yet."""
+        node, stored, copy = self.copies[host.number]
+        if node != host.node:
+            return True
+        if not self.may_lose(node) or any(other.core is None for other in self.hosts if other.node):
+            return False
+        self.world.note("restore", host.number, node)
+        host.kill()
+        host.disk.restore(copy)
+        revision = Revision(stored)
+        revision.compare(self.revisions[host.number])
+        if revision.newer:
+            self.wiped.add(node)
+            self._found(host, None)
+        else:
+            host.start()
+        return True
+
+    def tend(self) -> None:
+        """Repair the members by one step: remove nodes without a disk, add new nodes, or promote learners."""
+        leader = self.leader
+        if leader is None or leader.core is None:
+            return
+        members = leader.core.members
+        self.wiped &= {
+            node for host in self.hosts if host.core for node in host.core.members.all
+        } | members.all
+        for node in sorted(self.wiped & members.all):
+            self.change("remove", node)
+            return
+        for host in self.hosts:
+            if host.node is not None and host.core is not None and host.node not in members.all:
+                if host.core.removed:
+                    host.kill()  # it was removed; only a new node can join again
+                    self._found(host, None)
+                self.change("add", host.node)
+                return
+        for node in sorted(members.learners):
+            self.change("promote", node)
+            return

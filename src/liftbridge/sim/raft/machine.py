@@ -1,0 +1,77 @@
+"""A state machine for the simulated Raft cluster. It applies each numbered command of a client once.
+
+Its state is a chain of checksums. So two states are equal exactly if the same commands were applied in the
+same order.
+
+Invariant: applying a command never raises an exception, whatever the command contains.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from typing import Protocol
+
+from liftbridge.core.raft import Entry, EntryKind
+
+
+def command(client: int, number: int) -> bytes:
+    """The command of a client with that number. A retry has the same number."""
+    return b"%d:%d" % (client, number)
+
+
+class AnyMachine(Protocol):
+    """What a host applies entries to; `index` and `term` are those of the last entry applied."""
+
+    index: int
+    term: int
+
+    def apply(self, entry: Entry) -> None:
+        """Apply an entry, which follows the last one."""
+
+    def state(self) -> bytes:
+        """Return the state for `restore`."""
+
+    def restore(self, state: bytes) -> None:
+        """Take over the state `state`."""
+
+
+class Machine:
+    """The state after the entry `index`.
+
+    Attributes:
+        index, term: of the last entry applied.
+        chain: checksum of all commands that had an effect.
+        numbers: the newest command of each client.
+    """
+
+    __slots__ = ("chain", "index", "numbers", "term")
+
+    def __init__(self) -> None:
+        self.index = 0
+        self.term = 0
+        self.chain = 0
+        self.numbers: dict[int, int] = {}
+
+    def apply(self, entry: Entry) -> None:
+        """Apply an entry, which follows the last one."""
+        self.index, self.term = entry.index, entry.term
+        if entry.kind is not EntryKind.COMMAND:
+            return
+        client, _, number = entry.data.partition(b":")
+        who, which = int(client), int(number)
+        if which <= self.numbers.get(who, 0):
+            return
+        self.numbers[who] = which
+        self.chain = zlib.crc32(entry.data, self.chain)
+
+    def state(self) -> bytes:
+        """Return the state for `restore`."""
+        return json.dumps(
+            [self.index, self.term, self.chain, sorted(self.numbers.items())], separators=(",", ":")
+        ).encode()
+
+    def restore(self, state: bytes) -> None:
+        """Take over the state `state`."""
+        self.index, self.term, self.chain, numbers = json.loads(state)
+        self.numbers = dict(map(tuple, numbers))

@@ -1,0 +1,1 @@
+"""Small utilities that know nothing about streams and import no other package of liftbridge."""

@@ -1,0 +1,101 @@
+"""Starts a server as a child process, and learns when and where it serves clients.
+
+The pytest fixture, the benchmark and `liftbridge dev --nodes` use it. The server reports its addresses over
+the protocol with which it reports to systemd (`broker/obs/notify.py`), so nothing depends on the text of its
+log.
+
+Only the standard library is imported, because the fixture loads the client while the server starts.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+
+COMMAND = (sys.executable, "-m", "liftbridge.cli.main")
+
+_FIELD = "X_LIFTBRIDGE_ADDRESSES="  # systemd ignores fields that start with X_
+_MAX_SOCKET_PATH = 100  # bytes, on all systems
+_MAX_MESSAGE = 1 << 16
+_POLL_SECONDS = 0.05
+
+
+@dataclass(frozen=True)
+class Ready:
+    """Where a server listens, and the URLs of its NATS servers without credentials."""
+
+    host: str
+    port: int
+    nats: tuple[str, ...]
+
+    def encode(self) -> str:
+        """Return the line with which a server reports this."""
+        return _FIELD + json.dumps(asdict(self))
+
+
+class Readiness:
+    """Receives the notification of one server. Keep it open until that server has exited.
+
+    Attributes:
+        environment: the variables to add to those of the server.
+    """
+
+    def __init__(self) -> None:
+        # The directory is private, so no other user can report addresses.
+        parent = tempfile.gettempdir()
+        fits = len(os.fsencode(parent)) + len("/liftbridge-12345678/notify") <= _MAX_SOCKET_PATH
+        self._directory = tempfile.TemporaryDirectory(prefix="liftbridge-", dir=parent if fits else "/tmp")  # noqa: S108
+        path = f"{self._directory.name}/notify"
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.bind(path)
+        self._socket.settimeout(_POLL_SECONDS)
+        self.environment = {"NOTIFY_SOCKET": path}
+
+    def wait(self, poll: Callable[[], int | None], seconds: float) -> Ready | None:
+        """Block until the server is ready. Returns None if it exits first, or takes longer than `seconds`.
+
+        `poll` returns the exit status of the server, or None while it runs.
+        """
+        deadline = time.monotonic() + seconds
+        try:
+            while poll() is None and time.monotonic() < deadline:
+                with suppress(TimeoutError):
+                    if ready := _decode(self._socket.recv(_MAX_MESSAGE).decode()):
+                        return ready
+            return None
+        finally:
+            self._directory.cleanup()  # the server is connected, and a killed parent must leave no files
+
+    async def wait_async(self, poll: Callable[[], int | None], seconds: float) -> Ready | None:
+        """Like `wait`, for Trio. It can be cancelled."""
+        import trio
+
+        def poll_unless_cancelled() -> int | None:
+            trio.from_thread.check_cancelled()
+            return trio.from_thread.run_sync(poll)
+
+        return await trio.to_thread.run_sync(self.wait, poll_unless_cancelled, seconds)
+
+    def close(self) -> None:
+        self._socket.close()
+        self._directory.cleanup()
+
+    def __enter__(self) -> Readiness:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def _decode(message: str) -> Ready | None:
+    if not message.startswith(_FIELD):
+        return None
+    fields = json.loads(message.removeprefix(_FIELD))
+    return Ready(fields["host"], fields["port"], tuple(fields["nats"]))

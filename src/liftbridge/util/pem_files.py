@@ -1,0 +1,147 @@
+"""Loads certificates and keys from PEM files, also as editors and authorities deliver them.
+
+OpenSSL silently skips a certificate behind a byte order mark, and does not read UTF-16. It fails on files
+that were concatenated without a line break. It takes the first certificate of a file for that of the server,
+but some authorities put the chain in another order. Files that OpenSSL reads correctly are given to it as
+they are. Others are corrected in memory, or where the system has no files in memory, in a temporary file for
+this user only.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from os import PathLike
+from pathlib import Path
+from typing import NamedTuple
+
+from liftbridge.util.user_text import TextError, decode
+
+Password = str | bytes | Callable[[], str | bytes] | None
+
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_JOINED = re.compile(r"(?<=-----)[ \t\ufeff]*(?=-----BEGIN )")
+
+
+def load_authorities(context: ssl.SSLContext, file: str | PathLike[str]) -> None:
+    """Trust the authorities in a file. Raises OSError, ssl.SSLError, ValueError."""
+    data = Path(file).read_bytes()
+    text = _text(data)
+    if _is_clean(data, text):
+        # Not the method of `context`, which may call this function.
+        ssl.SSLContext.load_verify_locations(context, cafile=file)
+    else:
+        certificates = "\n".join(_CERTIFICATE.findall(text))
+        ssl.SSLContext.load_verify_locations(context, cadata=certificates)
+
+
+def load_pair(
+    context: ssl.SSLContext,
+    certificate: str | PathLike[str],
+    key: str | PathLike[str] | None = None,
+    password: Password = None,
+) -> None:
+    """Use a certificate with its chain, and its key. Raises OSError, ssl.SSLError, ValueError."""
+    with ExitStack() as files:
+        chain = files.enter_context(_readable(certificate, in_order))
+        secret = None if key is None else files.enter_context(_readable(key, str))
+        ssl.SSLContext.load_cert_chain(context, chain, secret, password)
+
+
+def in_order(text: str) -> str:
+    """Return the content of a file with the certificate of the server before those that have issued it."""
+    blocks = _CERTIFICATE.findall(text)
+    try:
+        found = [_Certificate(block, *_names(block)) for block in blocks]
+    except ValueError:
+        return text
+    issuers = {each.issuer for each in found if each.issuer != each.subject}
+    first = next((at for at, each in enumerate(found) if each.subject not in issuers), 0)
+    if not first:
+        return text
+    ordered = [found[first]]
+    rest = found[:first] + found[first + 1 :]
+    while following := [each for each in rest if each.subject == ordered[-1].issuer]:
+        ordered.append(following[0])
+        rest.remove(following[0])
+    others = _CERTIFICATE.sub("", text)  # such as a key
+    return "\n".join([*(each.block for each in ordered + rest), others])
+
+
+class _Certificate(NamedTuple):
+    block: str
+    issuer: bytes
+    subject: bytes
+
+
+def _names(block: str) -> tuple[bytes, bytes]:
+    """Return the encoded issuer and subject of a certificate (RFC 5280, section 4.1). Raises ValueError.
+
+    `ssl` cannot tell them, and liftbridge-client does not depend on cryptography.
+    """
+    (certificate,) = _elements(ssl.PEM_cert_to_DER_cert(block), 1)
+    (signed,) = _elements(certificate, 1)
+    has_version = signed.startswith(b"\xa0")
+    *_, issuer, _validity, subject = _elements(signed, 6 if has_version else 5)
+    return issuer, subject
+
+
+def _elements(der: bytes, count: int) -> Iterator[bytes]:
+    """Yield the contents of the first elements of DER. Raises ValueError if there are fewer."""
+    for _ in range(count):
+        _tag, size = der[:2]
+        begin = 2
+        if size > 0x80:  # so many further bytes hold the size
+            begin += size - 0x80
+            size = int.from_bytes(der[2:begin], "big")
+        yield der[begin : begin + size]
+        der = der[begin + size :]
+
+
+def read_certificates(file: str | PathLike[str]) -> bytes:
+    """Return the certificates of a file, that of the server first. Raises OSError."""
+    return in_order(read_text(file)).encode()
+
+
+def read_text(file: str | PathLike[str]) -> str:
+    """Return the content of a file, however it was saved. Raises OSError."""
+    return _text(Path(file).read_bytes())
+
+
+def _text(data: bytes) -> str:
+    """Return the content of a file as text, with each block on a new line. What is outside of the blocks may
+    have any encoding."""
+    try:
+        text = decode(data, secret=True)
+    except TextError:
+        text = data.decode("latin-1")
+    return _JOINED.sub("\n", text)
+
+
+def _is_clean(data: bytes, text: str) -> bool:
+    return data.replace(b"\r\n", b"\n") == text.encode()
+
+
+@contextmanager
+def _readable(file: str | PathLike[str], correct: Callable[[str], str]) -> Iterator[str | PathLike[str]]:
+    """Yield a file that OpenSSL reads correctly: this one, or one in memory."""
+    data = Path(file).read_bytes()
+    text = _text(data)
+    corrected = correct(text)
+    if _is_clean(data, text) and corrected == text:
+        yield file
+        return
+    if hasattr(os, "memfd_create"):
+        descriptor = os.memfd_create("pem", os.MFD_CLOEXEC)
+        with os.fdopen(descriptor, "wb") as memory:
+            memory.write(corrected.encode())
+            memory.flush()
+            yield f"/proc/self/fd/{descriptor}"
+        return
+    with tempfile.TemporaryDirectory() as directory:  # Windows lets nobody else open a NamedTemporaryFile
+        (temporary := Path(directory, "corrected.pem")).write_bytes(corrected.encode())
+        yield temporary

@@ -1,0 +1,48 @@
+"""How much processor time this process may use, on Linux.
+
+A container sees all processors of its machine, but a quota of its control group may allow far less. The
+kernel stops a process that has used up its quota for the rest of the period, mostly 100 ms.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+
+MEMBERSHIPS = Path("/proc/self/cgroup")
+GROUPS = Path("/sys/fs/cgroup")
+
+
+def usable_processors(memberships: Path = MEMBERSHIPS, groups: Path = GROUPS) -> float:
+    """Return how many processors the affinity and the quotas of all control groups allow."""
+    return min([len(os.sched_getaffinity(0)), *map(_quota, _directories(memberships, groups))])
+
+
+def _directories(memberships: Path, groups: Path) -> Iterator[Path]:
+    """Yield the directories of the process's groups and of their parents. Some may not exist: in a container,
+    the root is often its own group."""
+    try:
+        lines = memberships.read_text(errors="surrogateescape").splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, name = line.split(":", 2)
+        if controllers and "cpu" not in controllers.split(","):  # version 2 names no controllers
+            continue
+        group = PurePosixPath(name.lstrip("/"))
+        for each in (group, *group.parents):
+            yield groups / controllers / each
+
+
+def _quota(directory: Path) -> float:
+    """Return the quota of a group in processors; infinite without one."""
+    for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+        try:
+            quota, period = " ".join((directory / name).read_text() for name in names).split()
+        except OSError:
+            continue
+        if quota.isdigit():  # otherwise "max" or -1
+            return int(quota) / int(period)
+    return math.inf

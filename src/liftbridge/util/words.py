@@ -1,0 +1,26 @@
+"""Names of the server's own streams and headers. Importing them takes no time.
+
+Tests: tests/core/metadata/test_metadata_validation.py.
+"""
+
+from __future__ import annotations
+
+ACTIVITY_STREAM = "__activity"
+CURSORS_STREAM = "__cursors"
+RESERVED_NAMES = frozenset({ACTIVITY_STREAM, CURSORS_STREAM})
+
+# The dead letters of the queues of a stream are in the stream with this suffix.
+DEAD_LETTER_SUFFIX = ".dead"
+# What the headers begin with that a dead letter has in addition to those of its job.
+DEAD_LETTER_HEADER = "Liftbridge-Dead-"
+
+# The Python and Go clients store the positions of consumer groups under ids with this prefix.
+GROUP_CURSORS = "__group:"
+# The position of a group that begins with the oldest message, whatever its members ask for. -1 would mean
+# that it has none.
+FROM_OLDEST = -2
+# The cursors with this prefix count the partitions in which a group has begun.
+BEGUN_CURSORS = "__group-begun:"
+
+# The headers that the server adds to each message that it sends. The message has both as fields, too.
+ADDED_HEADERS = ("subject", "reply")

@@ -1,0 +1,46 @@
+"""Measurement of delays in the event loop."""
+
+from __future__ import annotations
+
+import time
+
+import trio
+
+from liftbridge.broker.obs.stalls import BOUNDS, Stalls
+
+
+def hold_the_loop(seconds: float) -> None:
+    time.sleep(seconds)
+
+
+async def test_blocked_event_loop_is_detected(nursery, caplog):
+    stalls = Stalls()
+    nursery.start_soon(stalls.run)
+    await trio.sleep(0.1)
+    hold_the_loop(1.0)
+    while sum(stalls.counts) < 4:
+        await trio.sleep(0.01)
+    # The measurement may have slept for up to an interval before the loop was blocked.
+    assert stalls.longest >= 0.7
+    assert sum(stalls.counts[list(BOUNDS).index(0.5) + 1 :]) == 1
+    assert stalls.total >= stalls.longest
+    (told,) = [record for record in caplog.records if record.name == "liftbridge.loop"]
+    assert "hold_the_loop" in told.getMessage()
+
+
+async def test_quiet_loop_is_woken_up_less_often(nursery, autojump_clock, monkeypatch):
+    delays = []
+    stalls = Stalls()
+    monkeypatch.setattr(stalls, "note", delays.append)
+    nursery.start_soon(stalls.run)
+    await trio.sleep(10.01)
+    assert len(delays) <= 52
+    assert sum(stalls.counts) + len(delays) == 199  # for each 50 ms
+
+
+def test_delays_are_counted_in_buckets():
+    stalls = Stalls()
+    for delay in (0.0, 0.001, 0.0011, 99.0):
+        stalls.note(delay)
+    assert stalls.counts == [2, 1, *[0] * (len(BOUNDS) - 2), 1]
+    assert (stalls.longest, round(stalls.total, 4)) == (99.0, 99.0021)

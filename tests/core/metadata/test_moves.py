@@ -1,0 +1,564 @@
+"""Replicas moved by operators, and their partitions during the move."""
+
+from __future__ import annotations
+
+import uuid
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from controller_cases import STREAM, TICK, WHERE, Controlled
+from metadata_cases import copy_of, create
+
+from liftbridge.core.metadata.broker_operations import Mark, MarkBroker, UnregisterBroker
+from liftbridge.core.metadata.brokers import Brokers, BrokerState
+from liftbridge.core.metadata.model import Guarantees, StreamSettings
+from liftbridge.core.metadata.moves import (
+    MOVES_PER_BROKER,
+    Move,
+    is_anything_wanted,
+    next_moves,
+    placed_by_hand,
+    resized,
+)
+from liftbridge.core.metadata.operations import (
+    AddPartitions,
+    DeleteStream,
+    JoinGroup,
+    PauseStream,
+    ResumeStream,
+    SetStreamReadonly,
+)
+from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.removal import check_removal, hindrance, stranded
+from liftbridge.core.metadata.replica_operations import Balance, Reassignment, ReassignPartitions
+from liftbridge.core.metadata.stream_operations import EditStream
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+
+
+def move(cluster: Controlled, *replicas: str, partition: int = 0) -> None:
+    found = cluster.state.partition("orders", partition)
+    change = Reassignment(STREAM, partition, found.epoch, replicas)
+    assert cluster.apply(ReassignPartitions((change,))).results[0].refusal is None
+
+
+def refused(code: MetadataCode, text: str):
+    return pytest.raises(MetadataError, match=f"{code.name}.*{text}")
+
+
+# -- the end of a move
+
+
+def test_moved_leader_leaves_after_its_replacement_is_in_sync():
+    cluster = Controlled("abcd")
+    move(cluster, "d", "b", "c")
+    assert cluster.run(20) == []
+    cluster.isr("a", "b", "c", "d")
+    assert cluster.partition.replicas == ("d", "b", "c", "a")
+    (operation,) = cluster.run(TICK)
+    assert [change.leader for change in operation.changes] == ["d"]
+    assert (cluster.partition.replicas, cluster.partition.leader) == (("d", "b", "c"), "d")
+    assert (cluster.partition.adding, cluster.partition.removing) == ((), ())
+
+
+def test_dead_leader_does_not_delay_its_move():
+    cluster = Controlled("abcd")
+    move(cluster, "d", "b", "c")
+    cluster.isr("a", "b", "c", "d")
+    cluster.up = {"b", "c", "d"}
+    cluster.now += 3
+    cluster.carry_out()
+    assert cluster.partition.replicas == ("d", "b", "c")
+    assert cluster.partition.leader in ("b", "c", "d")
+
+
+# -- paused partitions
+
+
+def pause(cluster: Controlled, *partitions: int, paused: bool = True) -> None:
+    if paused:
+        cluster.apply(PauseStream("orders", STREAM, partitions, False, 1))
+    else:
+        cluster.apply(ResumeStream("orders", STREAM, partitions, 1))
+
+
+def test_paused_partition_runs_during_its_move():
+    cluster = Controlled("abcd")
+    pause(cluster)
+    move(cluster, "b", "d")
+    assert (cluster.partition.paused, cluster.partition.running_for_move) == (False, True)
+    assert copy_of(cluster.state).partition("orders", 0) == cluster.partition
+    cluster.isr("a", "b", "c", "d")
+    cluster.run(TICK)
+    assert cluster.partition.replicas == ("b", "d")
+    assert (cluster.partition.paused, cluster.partition.running_for_move) == (True, False)
+
+
+def test_paused_partition_with_reordered_replicas_stays_paused():
+    cluster = Controlled()
+    pause(cluster)
+    move(cluster, "c", "b", "a")
+    assert (cluster.partition.paused, cluster.partition.replicas) == (True, ("c", "b", "a"))
+
+
+def test_pause_during_a_move_applies_after_it():
+    cluster = Controlled("abcd")
+    move(cluster, "a", "b", "d")
+    pause(cluster)
+    assert (cluster.partition.paused, cluster.partition.running_for_move) == (False, True)
+    epoch = cluster.partition.pause_times
+    pause(cluster)
+    assert cluster.partition.pause_times is epoch
+    cluster.isr("a", "b", "d")
+    assert (cluster.partition.paused, cluster.partition.running_for_move) == (True, False)
+
+
+def test_partition_resumed_during_a_move_stays_open():
+    cluster = Controlled("abcd")
+    pause(cluster)
+    move(cluster, "a", "b", "d")
+    pause(cluster, paused=False)
+    cluster.isr("a", "b", "d")
+    assert (cluster.partition.paused, cluster.partition.running_for_move) == (False, False)
+
+
+# -- placed by hand
+
+
+def require_two(cluster: Controlled) -> None:
+    """Set the minimum ISR of the stream itself, which otherwise follows the servers' configuration."""
+    settings = StreamSettings(min_isr=2)
+    cluster.apply(EditStream("orders", STREAM, settings, guarantees=Guarantees(2)))
+
+
+def test_reassignment_to_current_replicas_does_nothing():
+    cluster = Controlled("abcd", partitions=2)
+    moves = [Move("orders", 0, ("a", "b", "c")), Move("orders", 1, ("d", "b", "c"))]
+    ((found, change),) = placed_by_hand(cluster.state, moves)
+    assert found == Move("orders", 1, ("d", "b", "c"), ("a", "b", "c"))
+    assert change.replicas == ("d", "b", "c")
+
+
+@pytest.mark.parametrize(
+    ("stream", "partition", "replicas", "code", "text"),
+    [
+        ("other", 0, "a", MetadataCode.NOT_FOUND, "No such stream"),
+        ("orders", 7, "a", MetadataCode.NOT_FOUND, "No such partition"),
+        ("orders", 0, "abz", MetadataCode.NOT_FOUND, "No such broker: 'z'"),
+        ("orders", 0, "", MetadataCode.INVALID_ARGUMENT, "at least one replica"),
+        ("orders", 0, "abb", MetadataCode.INVALID_ARGUMENT, "one replica on each broker"),
+        ("orders", 0, "a", MetadataCode.INVALID_ARGUMENT, "2 in-sync ones"),
+        ("orders", 0, "ad", MetadataCode.FAILED_PRECONDITION, "'d' gets no replica"),
+    ],
+)
+def test_impossible_reassignment_is_refused(stream, partition, replicas, code, text):
+    cluster = Controlled("abcde", min_isr=2)
+    cluster.apply(MarkBroker("d", Mark.DRAINED))
+    require_two(cluster)
+    with refused(code, text):
+        placed_by_hand(cluster.state, [Move(stream, partition, tuple(replicas))])
+
+
+def test_reassignment_is_refused_as_a_whole():
+    cluster = Controlled("abcd", partitions=2)
+    with refused(MetadataCode.NOT_FOUND, "'z'"):
+        placed_by_hand(cluster.state, [Move("orders", 0, ("d",)), Move("orders", 1, ("z",))])
+    with refused(MetadataCode.INVALID_ARGUMENT, "twice"):
+        placed_by_hand(cluster.state, [Move("orders", 0, ("d",)), Move("orders", 0, ("c",))])
+
+
+# -- more replicas, and fewer
+
+
+def replicas_of(found) -> list[str]:
+    return ["".join(change.replicas) for _, change in found]
+
+
+def test_additional_replicas_go_to_the_least_loaded_brokers():
+    cluster = Controlled("abcdef", partitions=3)
+    found = resized(cluster.state, "orders", 4)
+    assert replicas_of(found) == ["abcd", "abce", "abcf"]
+    with refused(MetadataCode.INVALID_ARGUMENT, "cannot have 7 replicas: 6 brokers"):
+        resized(cluster.state, "orders", 7)
+
+
+def test_lower_replication_factor_removes_the_least_needed_replicas():
+    cluster = Controlled("abcd", partitions=3)
+    cluster.isr("a", "c")  # b lags
+    cluster.apply(MarkBroker("c", Mark.DRAINED))
+    assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab", "ab", "ab"]
+    cluster.apply(MarkBroker("c", Mark.DRAINED, end=True))
+    assert replicas_of(resized(cluster.state, "orders", 2))[0] == "ac"
+
+
+def test_lower_replication_factor_keeps_the_leader_and_a_complete_replica():
+    cluster = Controlled()
+    cluster.isr("a", "c")
+    cluster.apply(MarkBroker("a", Mark.DRAINED))
+    cluster.run(TICK)
+    assert cluster.partition.leader == "c"
+    assert replicas_of(resized(cluster.state, "orders", 1)) == ["c"]
+    cluster.isr("c")
+    cluster.up = {"a", "b"}
+    cluster.run(4)
+    assert (cluster.partition.leader, cluster.partition.elr) == ("", ("c",))
+    assert replicas_of(resized(cluster.state, "orders", 1)) == ["c"]
+
+
+def test_replication_factor_below_min_isr_is_refused():
+    cluster = Controlled(min_isr=2)
+    assert resized(cluster.state, "orders", 1), "the default of the servers is not a requirement"
+    require_two(cluster)
+    with refused(MetadataCode.INVALID_ARGUMENT, "minIsr requires 2 in-sync ones; lower minIsr first"):
+        resized(cluster.state, "orders", 1)
+    with refused(MetadataCode.INVALID_ARGUMENT, "at least one replica"):
+        resized(cluster.state, "orders", 0)
+
+
+# -- more partitions
+
+
+def test_added_partitions_are_assigned_to_groups():
+    cluster = Controlled(partitions=2)
+    cluster.apply(JoinGroup("g", "one", ("orders",), "a"))
+    cluster.apply(JoinGroup("g", "two", ("orders",), "a"))
+    index = cluster.state.applied_index + 1
+    stream = cluster.apply(AddPartitions("orders", STREAM, 2, (Placement(("b", "c"), "b"),) * 2))
+    assert [partition.id for partition in stream.partitions] == [0, 1, 2, 3]
+    assert (stream.partitions[3].leader, stream.partitions[3].leader_epoch) == ("b", index)
+    assert stream.partition_subject(3) == "orders.3"
+    group = cluster.state.groups["g"]
+    assert group.epoch == index
+    assert sorted(len(member.share["orders"]) for member in group.members.values()) == [2, 2]
+
+
+def test_partitions_are_added_once():
+    cluster = Controlled()
+    operation = AddPartitions("orders", STREAM, 1, (Placement(("b",), "b"),))
+    cluster.apply(operation)
+    with refused(MetadataCode.FAILED_PRECONDITION, "has 2 partitions by now, not 1"):
+        cluster.apply(operation)
+    with refused(MetadataCode.NOT_FOUND, "No such stream"):
+        cluster.apply(AddPartitions("orders", uuid.UUID(int=9), 2, operation.partitions))
+    with refused(MetadataCode.INVALID_ARGUMENT, "not among its replicas"):
+        cluster.apply(AddPartitions("orders", STREAM, 2, (Placement(("b",), "c"),)))
+
+
+def test_a_readonly_stream_stays_readonly_with_more_partitions():
+    cluster = Controlled()
+    add = (Placement(("b",), "b"),)
+    cluster.apply(SetStreamReadonly("orders", STREAM, (), True, 5))
+    assert cluster.apply(AddPartitions("orders", STREAM, 1, add)).partitions[1].readonly
+    cluster.apply(SetStreamReadonly("orders", STREAM, (0,), False, 6))
+    assert not cluster.apply(AddPartitions("orders", STREAM, 2, add)).partitions[2].readonly
+
+
+def test_adding_partitions_leaves_other_streams():
+    cluster = Controlled()
+    cluster.apply(create("other", 2))
+    before = cluster.state.stream("other")
+    cluster.apply(AddPartitions("orders", STREAM, 1, (Placement(("b",), "b"),)))
+    assert cluster.state.stream("other") is before
+
+
+# -- what the controller does about brokers that go, and about balance
+
+
+def next_one(cluster: Controlled, **own: int):
+    """`own` are replicas of the servers' own streams."""
+    state = cluster.state
+    found = next_moves(
+        list(state.streams.values()), list(state.brokers.values()), balancing=state.balancing, own=own
+    )
+    assert found is None or is_anything_wanted(state, own)
+    return found
+
+
+def arrive(cluster: Controlled) -> None:
+    """Complete all replicas that are being added, and let the controller change leaders."""
+    for stream in cluster.state.streams.values():
+        for partition in stream.partitions:
+            if partition.adding:
+                isr = dict.fromkeys((*partition.isr, *partition.adding))
+                cluster.isr(*isr, partition=partition.id, stream=stream.name)
+    cluster.run(TICK)
+
+
+def go_on(cluster: Controlled) -> list[object]:
+    """Apply operations until the moves are complete, and return them."""
+    done: list[object] = []
+    for _ in range(100):
+        operation = next_one(cluster)
+        if operation is None:
+            arriving = any(each.adding for each in cluster.state.stream("orders").partitions)
+            if not arriving:
+                return done
+            arrive(cluster)
+            continue
+        coming = Counter(
+            broker for each in cluster.state.stream("orders").partitions for broker in each.adding
+        )
+        assert all(count <= MOVES_PER_BROKER for count in coming.values())
+        cluster.apply(operation)
+        done.append(operation)
+    raise AssertionError(f"there is no end to it: {done}")
+
+
+REMOVE = MarkBroker("a", Mark.REMOVED)
+
+
+def test_no_replica_moves_without_a_request():
+    assert next_one(Controlled("abcde", partitions=20)) is None
+
+
+def test_removed_broker_gives_up_its_replicas_a_few_at_a_time():
+    cluster = Controlled("abcde", partitions=9)
+    cluster.apply(REMOVE)
+    cluster.run(TICK)
+    done = go_on(cluster)
+    assert isinstance(done[-1], UnregisterBroker)
+    assert max(len(each.changes) for each in done[:-1]) <= 2 * MOVES_PER_BROKER
+    assert cluster.is_("a", BrokerState.REMOVED)
+    partitions = cluster.state.stream("orders").partitions
+    assert all("a" not in each.replicas and len(each.replicas) == 3 for each in partitions)
+    assert cluster.state.load("a").partitions == 0
+
+
+def test_removal_continues_after_a_change_of_controller():
+    cluster = Controlled("abcde")
+    cluster.apply(MarkBroker("e", Mark.REMOVED))
+    assert next_one(cluster) == UnregisterBroker("e", cluster.epoch("e"))
+    cluster.apply(REMOVE)
+    cluster.begin()
+    go_on(cluster)
+    assert cluster.is_("a", BrokerState.REMOVED)
+
+
+def test_cancelled_removal_keeps_the_remaining_replicas():
+    cluster = Controlled("abcde", partitions=9)
+    cluster.apply(REMOVE)
+    cluster.apply(next_one(cluster))
+    cluster.apply(MarkBroker("a", Mark.REMOVED, end=True))
+    assert next_one(cluster) is None
+    arrive(cluster)
+    assert 0 < cluster.state.load("a").partitions < 9
+
+
+def test_dead_broker_can_be_removed():
+    cluster = Controlled("abcd")
+    cluster.up = {"b", "c", "d"}
+    cluster.run(4)
+    cluster.apply(REMOVE)
+    go_on(cluster)
+    assert cluster.is_("a", BrokerState.REMOVED)
+    assert set(cluster.partition.replicas) == {"b", "c", "d"}
+
+
+def test_move_to_a_dead_broker_gets_another_target():
+    cluster = Controlled("abcde")
+    cluster.apply(REMOVE)
+    cluster.run(TICK)
+    cluster.apply(next_one(cluster))
+    (heir,) = cluster.partition.adding
+    cluster.up = set("abcde") - {heir}
+    cluster.run(4)
+    (change,) = next_one(cluster).changes
+    assert set(change.replicas) == set("bcde") - {heir}
+
+
+def test_rebalance_spreads_replicas_until_they_are_even():
+    cluster = Controlled("abcdef", partitions=12)
+    cluster.apply(Balance())
+    assert copy_of(cluster.state).balancing
+    done = go_on(cluster)
+    assert done[-1] == Balance(end=True)
+    assert not cluster.state.balancing
+    assert {cluster.state.load(name).partitions for name in "abcdef"} == {6}
+    assert {each.replicas[0] for each in cluster.state.stream("orders").partitions} == set("abcdef")
+
+
+def test_cancelled_rebalance_begins_no_more_moves():
+    cluster = Controlled("abcdef", partitions=12)
+    cluster.apply(Balance())
+    cluster.apply(next_one(cluster))
+    cluster.apply(Balance(end=True))
+    assert next_one(cluster) is None
+
+
+# -- who cannot be done without
+
+
+def test_broker_needed_for_replicas_is_not_removed():
+    cluster = Controlled("abcd")
+    cluster.apply(MarkBroker("d", Mark.DRAINED))
+    with refused(MetadataCode.FAILED_PRECONDITION, "'a' cannot be removed: partition 0 .* has 3 replicas"):
+        cluster.apply(REMOVE)
+    cluster.apply(MarkBroker("d", Mark.DRAINED, end=True))
+    cluster.apply(REMOVE)
+    with refused(
+        MetadataCode.FAILED_PRECONDITION, "'b' cannot be removed"
+    ):  # one place is not enough for two
+        cluster.apply(MarkBroker("b", Mark.REMOVED))
+    cluster.apply(MarkBroker("d", Mark.REMOVED, end=True))
+
+
+def test_dead_broker_with_the_only_complete_replica_is_not_removed():
+    cluster = Controlled("abcd")
+    cluster.isr("a")
+    cluster.up = {"b", "c", "d"}
+    cluster.run(4)
+    with refused(
+        MetadataCode.FAILED_PRECONDITION,
+        "complete replica of stream 'orders' .partition 0.; start a, .*--accept-loss",
+    ):
+        cluster.apply(REMOVE)
+    cluster.control.force([WHERE], cluster.now)
+    cluster.state_positions()
+    cluster.run(TICK)
+    cluster.apply(REMOVE)
+
+
+def test_removed_broker_is_unknown():
+    cluster = Controlled("abcd")
+    cluster.apply(UnregisterBroker("d", cluster.epoch("d")))
+    with refused(MetadataCode.NOT_FOUND, "'d' was removed"):
+        cluster.apply(MarkBroker("d", Mark.REMOVED))
+
+
+# -- the servers' own streams
+
+
+def grown(*brokers: str, min_isr: int = 1) -> Controlled:
+    """The first of them has made the stream of cursors, alone."""
+    cluster = Controlled("abcde")
+    for name in set("abcde") - {*brokers}:
+        cluster.apply(MarkBroker(name, Mark.DRAINED))
+    placed = (Placement(("a",), "a"),) * 2
+    cluster.apply(create("__cursors", 7, partitions=placed, guarantees=Guarantees(min_isr)))
+    return cluster
+
+
+def follow(cluster: Controlled, factor: int) -> list[tuple[str, ...]]:
+    """Where the stream is when nothing is to be done about it any more."""
+    while operation := next_one(cluster, __cursors=factor):
+        cluster.apply(operation)
+        arrive(cluster)
+    partitions = cluster.state.stream("__cursors").partitions
+    assert not any(each.adding or each.removing for each in partitions)
+    return [each.replicas for each in partitions]
+
+
+def test_internal_streams_get_replicas_on_new_brokers():
+    cluster = grown("a")
+    assert follow(cluster, 3) == [("a",)] * 2
+    for name, count in ("b", 2), ("c", 3), ("d", 3):
+        cluster.apply(MarkBroker(name, Mark.DRAINED, end=True))
+        assert [len(each) for each in follow(cluster, 3)] == [count] * 2
+    assert next_one(cluster) is None, "streams that are not named are left alone"
+    assert [len(each) for each in follow(cluster, 2)] == [3] * 2, "nor do they get fewer"
+    assert [len(each) for each in follow(cluster, 9)] == [4] * 2
+
+
+def test_internal_streams_leave_a_removed_broker():
+    """Earlier releases refuse fewer replicas than the minimum ISR, so all brokers have to be upgraded."""
+    cluster = grown("a", "b", "c", min_isr=2)
+    cluster.apply(DeleteStream("orders", STREAM))
+    follow(cluster, 3)
+    cluster.apply(MarkBroker("a", Mark.REMOVED))
+    assert {frozenset(each) for each in follow(cluster, 3)} == {frozenset("bc")}
+    assert cluster.is_("a", BrokerState.REMOVED)
+    with refused(MetadataCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
+        check_removal(MarkBroker("b", Mark.REMOVED), cluster.state.streams.values(), at_level(cluster, 4))
+    check_removal(MarkBroker("b", Mark.REMOVED), cluster.state.streams.values(), at_level(cluster, 5))
+
+
+def at_level(cluster: Controlled, level: int) -> Brokers:
+    return Brokers(replace(each, feature_level=level) for each in cluster.state.brokers.values())
+
+
+def test_internal_stream_keeps_the_replicas_that_it_would_get_again():
+    cluster = grown("a", "b", "c")
+    follow(cluster, 3)
+    own = {"__cursors": 3}
+    with refused(MetadataCode.FAILED_PRECONDITION, "cursors.stream.replication.factor"):
+        resized(cluster.state, "__cursors", 2, own)
+    with refused(MetadataCode.FAILED_PRECONDITION, "would add them again"):
+        placed_by_hand(cluster.state, [Move("__cursors", 0, ("a",))], own)
+    assert resized(cluster.state, "__cursors", 2, {"__cursors": 2})
+
+
+def test_reassignment_is_refused_while_rebalancing_would_undo_it():
+    cluster = Controlled("abcd")
+    cluster.apply(Balance())
+    with refused(MetadataCode.FAILED_PRECONDITION, "rebalance --end"):
+        placed_by_hand(cluster.state, [Move("orders", 0, ("d",))])
+    cluster.apply(Balance(end=True))
+    assert placed_by_hand(cluster.state, [Move("orders", 0, ("d",))])
+
+
+# -- brokers that are down
+
+
+def kill(cluster: Controlled, *brokers: str) -> None:
+    cluster.up -= {*brokers}
+    cluster.run(4)
+
+
+def hindered(cluster: Controlled, broker: str) -> str:
+    return hindrance(broker, cluster.state.streams.values(), cluster.state.registry)
+
+
+def test_rebalance_leaves_partitions_with_a_dead_replica():
+    cluster = Controlled("abcdef", partitions=12)
+    kill(cluster, "c")
+    cluster.apply(Balance())
+    assert next_one(cluster) == Balance(end=True)
+
+
+def test_dead_replica_is_dropped_before_a_drained_one():
+    cluster = Controlled()
+    cluster.apply(MarkBroker("b", Mark.DRAINED))
+    kill(cluster, "c")
+    assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab"]
+
+
+def test_moves_that_need_a_dead_broker_name_it():
+    cluster = Controlled("abcd", min_isr=2)
+    kill(cluster, "c")
+    with refused(MetadataCode.FAILED_PRECONDITION, "c is down; start it, or .* remove c"):
+        placed_by_hand(cluster.state, [Move("orders", 0, ("a", "c"))])
+    kill(cluster, "d")
+    with refused(MetadataCode.INVALID_ARGUMENT, "d is down"):
+        resized(cluster.state, "orders", 4)
+
+
+def test_removal_ends_a_move_that_waits_for_the_dead_broker():
+    cluster = Controlled("abcde", min_isr=2)
+    move(cluster, "d", "c")
+    kill(cluster, "c")
+    arrive(cluster)
+    assert cluster.partition.moving
+    assert "while c is down; start c" in hindered(cluster, "a")
+    cluster.apply(MarkBroker("c", Mark.REMOVED))
+    go_on(cluster)
+    assert cluster.is_("c", BrokerState.REMOVED)
+    assert not cluster.partition.moving
+
+
+def test_loss_is_offered_only_for_the_broker_that_has_the_messages():
+    cluster = Controlled("abcd")
+    cluster.isr("a")
+    kill(cluster, "a")
+    assert not stranded("b", cluster.state.streams.values(), cluster.state.registry)
+    assert hindered(cluster, "b").endswith("start a, or run `liftbridge cluster remove a` first")
+
+
+def test_move_of_an_internal_stream_to_a_dead_broker_is_cancelled():
+    cluster = grown("a", "b")
+    cluster.apply(DeleteStream("orders", STREAM))
+    cluster.apply(next_one(cluster, __cursors=3))
+    cluster.up.discard("b")
+    cluster.run(4)
+    cluster.apply(MarkBroker("b", Mark.REMOVED))
+    assert follow(cluster, 3) == [("a",)] * 2
+    assert cluster.is_("b", BrokerState.REMOVED)

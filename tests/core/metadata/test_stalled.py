@@ -1,0 +1,102 @@
+"""Reports about stalled leaders: which ones count, and their effect."""
+
+from __future__ import annotations
+
+from controller_cases import STREAM, WHERE, Controlled
+
+from liftbridge.core.metadata.broker_operations import FenceBroker, UnfenceBroker, WithdrawReplicas
+from liftbridge.core.metadata.stalled import StalledLeaders
+
+SESSION = 3.0
+
+
+class Reported(Controlled):
+    """A partition on all brokers, led by a, and the reports about it."""
+
+    def __init__(self, brokers: str = "abc") -> None:
+        super().__init__(brokers, replicas=len(brokers))
+        self.stalled = StalledLeaders(self.state, session=SESSION)
+
+    def says(self, *names: str, epoch: int | None = None) -> None:
+        """These get nothing from the leader, all others of whom this is asked do."""
+        named = {WHERE: self.partition.leader_epoch if epoch is None else epoch}
+        for name in self.state.brokers:
+            self.stalled.reported(name, self.epoch(name), named if name in names else {}, self.now)
+
+    def decided(self) -> list[WithdrawReplicas]:
+        return self.stalled.due(self.now)
+
+
+def test_reports_of_a_majority_of_followers_replace_the_leader():
+    cluster = Reported()
+    cluster.says("b")
+    assert cluster.decided() == []
+    before = cluster.partition.leader_epoch
+    cluster.says("b", "c")
+    (operation,) = cluster.decided()
+    assert (operation.broker, operation.leader_epochs) == ("a", (before,))
+    cluster.apply(operation)
+    assert cluster.partition.leader in ("b", "c")
+    assert cluster.partition.isr == ("b", "c")
+    assert cluster.partition.unclean_epoch == 0
+
+
+def test_new_leader_is_one_of_the_reporting_followers():
+    """The first of three followers sent no report. It may be the one that blocks the leader."""
+    cluster = Reported("abcd")
+    cluster.says("c", "d")
+    (operation,) = cluster.decided()
+    assert operation.suggested == ((STREAM, 0, "c"),)
+    cluster.apply(operation)
+    assert cluster.partition.leader == "c"
+
+
+def test_fenced_follower_does_not_delay_the_decision():
+    cluster = Reported()
+    cluster.apply(FenceBroker("b", cluster.epoch("b")))
+    cluster.says("c")
+    assert len(cluster.decided()) == 1
+
+
+def test_reports_end_with_the_leader_epoch_with_the_run_and_with_the_session():
+    cluster = Reported()
+    cluster.says("b", "c", epoch=cluster.partition.leader_epoch - 1)
+    assert cluster.decided() == []
+    cluster.says("b", "c")
+    cluster.register("b")
+    cluster.apply(UnfenceBroker("b", cluster.epoch("b")))
+    assert cluster.decided() == []
+    cluster = Reported()
+    cluster.says("b", "c")
+    cluster.now += SESSION + 1
+    assert cluster.decided() == []
+    cluster.says("b", "c")
+    cluster.says("b")
+    assert cluster.decided() == []
+
+
+def test_report_of_a_replica_that_is_not_in_sync_does_not_count():
+    cluster = Reported()
+    cluster.isr("a", "b")
+    cluster.says("c")
+    assert cluster.decided() == []
+
+
+def test_pending_change_is_not_proposed_again_at_once():
+    cluster = Reported()
+    cluster.says("b", "c")
+    assert len(cluster.decided()) == 1
+    assert cluster.decided() == []
+    cluster.now += SESSION
+    cluster.says("b", "c")
+    assert len(cluster.decided()) == 1
+
+
+def test_operation_against_an_earlier_leader_has_no_effect():
+    cluster = Reported()
+    cluster.says("b", "c")
+    (operation,) = cluster.decided()
+    cluster.apply(FenceBroker("a", cluster.epoch("a")))
+    before = cluster.partition
+    cluster.apply(operation)
+    assert cluster.partition == before

@@ -1,0 +1,93 @@
+"""The short ways for usual records and positions have the same results as the general ones."""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import replace
+
+import pytest
+from replication_cases import EPOCH, leader, log_of, said
+
+from liftbridge.core.replication import credit
+from liftbridge.core.replication.codec import MAX_NUMBER, CodecError, FollowerCodec, LeaderCodec
+from liftbridge.core.replication.messages import Batch, Data, Fence, Fenced, FetchPosition
+
+KEY = uuid.UUID(int=1), 0
+BEGUN = FetchPosition("f", 1, 4, 7, 10, 4, 10, 3)
+
+
+def codecs() -> tuple[FollowerCodec, LeaderCodec]:
+    """Both ends in a session that has had a batch."""
+    follower, leading = FollowerCodec("f"), LeaderCodec("f")
+    leading.decode(follower.fetch(KEY, BEGUN))
+    follower.decode(leading.data(KEY, Data(4, 7, (Batch(10, 11, 4, 90),), 9, 3)))
+    return follower, leading
+
+
+def variants(message: bytes) -> list[bytes]:
+    """The message, and the message with other values in each of its bytes."""
+    values = (0, 1, 2, 4, 5, 0x7F, 0x80, 0xFF)
+    changed = [message[:at] + bytes([v]) + message[at + 1 :] for at in range(len(message)) for v in values]
+    return [message, message[:-1], message + b"\0", *changed]
+
+
+@pytest.mark.parametrize(
+    ("high_watermark", "encoded"),
+    [
+        (9, "05 00000000 00 0100  00 64000000 02000000"),
+        (10, "05 00000000 02 0100 0a00000000000000  00 64000000 02000000"),
+    ],
+)
+def test_usual_batch_is_decoded_like_any_other(high_watermark, encoded):
+    data = Data(4, 7, (Batch(11, 13, 4, 100),), high_watermark, 3)
+    message = codecs()[1].data(KEY, data)
+    assert message == bytes.fromhex(encoded), "released servers read this"
+    assert codecs()[0].decode_batch(message, 100) == (KEY, data)
+    assert codecs()[0].decode_batch(message, 99) is None
+    for variant in variants(message):
+        short, general = codecs()[0], codecs()[0]
+        if (found := short.decode_batch(variant, 100)) is not None:
+            update = general.decode(variant)
+            assert (update.messages, update.payload) == ([found], 100)
+        assert vars(short) == vars(general)
+
+
+@pytest.mark.parametrize(
+    ("synced", "encoded"),
+    [(10, "03 00000000 01 0b00000000000000"), (11, "03 00000000 05 0b00000000000000 0b00000000000000")],
+)
+def test_usual_position_is_decoded_like_any_other(synced, encoded):
+    fetch = replace(BEGUN, next_offset=11, synced_offset=synced)
+    message = codecs()[0].fetch(KEY, fetch)
+    assert message == bytes.fromhex(encoded), "released servers read this"
+    assert codecs()[1].decode_move(message) == (KEY, fetch)
+    for variant in variants(message):
+        short, general = codecs()[1], codecs()[1]
+        if (found := short.decode_move(variant)) is not None:
+            assert list(general.decode(variant).fetches.items()) == [found]
+        assert vars(short) == vars(general)
+
+
+def test_batch_beyond_the_largest_offset_is_refused():
+    follower, leading = codecs()
+    follower.decode(leading.data(KEY, Data(4, 7, (Batch(11, MAX_NUMBER, 4, 90),), 9, 3)))
+    message = leading.data(KEY, Data(4, 7, (Batch(MAX_NUMBER, MAX_NUMBER + 1, 4, 90),), 9, 3))
+    assert follower.decode_batch(message, 90) is None
+    with pytest.raises(CodecError):
+        follower.decode(message)
+
+
+def test_retired_leader_accepts_no_usual_position():
+    machine = leader(log_of((2, 3)))
+    machine.handle_fetch(said("b", 3), 0.0)
+    machine.retire()
+    assert machine.handle_fetch(said("b", 3), 2.0) == Fenced(EPOCH, 1, Fence.NOT_LEADING)
+
+
+def test_credit_is_taken_without_a_turn_only_if_nobody_waits():
+    link = credit.Link[str](100, 10)
+    link.offer("other")
+    assert not link.take(60)
+    link.remove("other")
+    assert [link.take(60) for _ in range(3)] == [True, True, False]
+    assert link.credit == -20

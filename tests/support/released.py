@@ -1,0 +1,92 @@
+"""The released versions of the server, built from the history of this repository.
+
+Each is built once per interpreter (`build_cache.py`). A server runs
+one with `environment()`, on the interpreter and the packages of the tests. `python tests/support/released.py`
+builds them all in advance.
+"""
+
+from __future__ import annotations
+
+import compileall
+import io
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tarfile
+from functools import partial
+from pathlib import Path
+
+import pytest
+from build_cache import cached
+from waiting import until
+
+ROOT = Path(__file__).parents[2]
+RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8"}
+COMMIT = RELEASES["0.1.0"]
+
+
+def environment(commit: str = COMMIT) -> dict[str, str]:
+    """What makes a server run the version of a commit, which is built if it has not been.
+
+    Skips the test where there is no history, as in a source distribution.
+    """
+    known = ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"]
+    if not (ROOT / ".git").exists() or subprocess.run(known, capture_output=True, check=False).returncode:
+        pytest.skip(f"the history of the repository, with commit {commit}, is not here")
+    target = cached(f"released/{commit}-{sysconfig.get_config_var('SOABI')}", partial(_build, commit))
+    return {"PYTHONPATH": str(target / "src")}
+
+
+def assert_refuses(server, version: str) -> None:
+    """A released version does not start on the directory of a stopped server, and changes no data."""
+
+    def stored() -> dict[Path, bytes]:
+        paths = (path for path in server.data_dir.rglob("*") if path.is_file())
+        own = (server.data_dir / "lock", server.data_dir / "nats")  # of the process
+        return {path: path.read_bytes() for path in paths if not any(map(path.is_relative_to, own))}
+
+    before, first_line = stored(), len(server.lines)
+    server.environment = environment(RELEASES[version])
+    server.spawn()
+    assert server.wait_end() != 0
+    until(lambda: "start the version that wrote it" in "".join(server.lines[first_line:]))
+    assert stored() == before
+
+
+def _build(commit: str, target: Path) -> None:
+    for leftover in ("src", "build"):  # of an interrupted build
+        shutil.rmtree(target / leftover, ignore_errors=True)
+    files = ("src", "setup.py", "pyproject.toml", "README.md")
+    packed = subprocess.run(
+        ["git", "-C", str(ROOT), "archive", commit, *files], capture_output=True, check=True
+    ).stdout
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        archive.extractall(target)  # it is our own
+    for extension in ("_log", "_wire"):
+        subprocess.run(
+            [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"],
+            cwd=target,
+            env={**os.environ, "LIFTBRIDGE_QUICK_BUILD": extension},
+            check=True,
+            capture_output=True,
+        )
+    shutil.rmtree(target / "build")
+    compileall.compile_dir(target / "src", quiet=1)
+    _check_imports(target, {"PYTHONPATH": str(target / "src")})
+
+
+def _check_imports(target: Path, environment: dict[str, str]) -> None:
+    """A server with this environment must run that version, not the one of today."""
+    code = "import liftbridge._log; print(liftbridge._log.__file__)"
+    command = [sys.executable, "-c", code]
+    done = subprocess.run(
+        command, env={**os.environ, **environment}, capture_output=True, check=True, text=True
+    )
+    assert Path(done.stdout.strip()).is_relative_to(target), f"{done.stdout.strip()} was imported"
+
+
+if __name__ == "__main__":
+    for released in RELEASES.values():
+        environment(released)

@@ -1,0 +1,349 @@
+"""Real servers under faults, with producers and readers all the time, and then the checks of `history.py`.
+
+    python tests/system/chaos/chaos.py [--seed N] [--minutes 5] [--servers 3] [--profile everything] [--tls]
+
+A run is made of rounds. Each has a stream of its own: clients use it, faults happen, alone or several at a
+time, then all heals, and within `HEAL_SECONDS` every replica has to be in sync and a message to be acked.
+Then what clients have seen is compared with what every replica holds. Before each round, other servers
+start for the first time, as seeds, and have to form one cluster. The seed decides which fault comes
+when; what the machine makes of it is another story each time.
+
+It ends at the first round with findings, and leaves data and logs. SIGTERM or Ctrl-C end it after a last
+check. The summary says what was done, what was checked and what was found, as text and with `--summary` as
+JSON.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
+
+import harness
+from harness import Server
+from servers import described, metadata, until
+
+from chaos.clients import (
+    ATTEMPT_SECONDS,
+    PRODUCERS_AND_READERS,
+    WITH_EXPECTED_OFFSETS,
+    Scene,
+    at_work,
+    piece,
+)
+from chaos.faults import PROFILES, Trouble
+from chaos.first_starts import start_seeds
+from chaos.history import Held
+from chaos.network import Network
+from chaos.plain import check, publishing
+from liftbridge.proto import api_pb2
+
+ROUND_SECONDS = 120.0
+HEAL_SECONDS = 60.0
+FIRST_STARTS = 2  # before each round
+REPLICAS = 3
+
+
+class Chaos:
+    """A run on some servers.
+
+    Attributes:
+        findings: what cannot be.
+        trouble: its faults.
+        patience: seconds after which all has to be well again.
+        counts: what was done and checked.
+    """
+
+    def __init__(self, network: Network, seed: int, profile: str, *, pause: float = 0.01) -> None:
+        self.findings: list[str] = []
+        self.counts: Counter[str] = Counter()
+        self.longest_healing = 0.0
+        self.patience = HEAL_SECONDS
+        self._network = network
+        self._seed = seed
+        self._pause = pause
+        self._profile = profile
+        self.trouble = Trouble(network, random.Random(seed), profile)
+        self._begun = time.monotonic()
+
+    def end(self) -> None:
+        """No more faults; the round that goes on is the last."""
+        self.trouble.over.set()
+
+    def run(self, seconds: float) -> None:
+        """Rounds, for about so long, or until something is found."""
+        end = time.monotonic() + seconds
+        while not self.findings and not self.trouble.over.is_set():
+            left = end - time.monotonic()
+            if self.counts["rounds"] and left < ROUND_SECONDS / 2:
+                return
+            self._start_seeds()
+            self._round(min(left, ROUND_SECONDS))
+
+    def _start_seeds(self) -> None:
+        for _ in range(FIRST_STARTS):
+            self.counts["first starts"] += 1
+            number = self.counts["first starts"]
+            directory = self._network.directory / f"first-start{number}"
+            found = start_seeds(directory, random.Random(f"{self._seed} {number}"))
+            self._say(f"first start {number}: {len(found)} findings")
+            self.findings += found
+
+    def _round(self, seconds: float) -> None:
+        self.counts["rounds"] += 1
+        number = self.counts["rounds"]
+        scenes = [
+            Scene(self._network, f"{kind}{number}", self._seed + number, self._pause)
+            for kind in ("chaos", "ordered")
+        ]
+        for scene in scenes:
+            until(lambda scene=scene: self.create(scene.stream))
+        with at_work(scenes[0], PRODUCERS_AND_READERS), at_work(scenes[1], WITH_EXPECTED_OFFSETS):
+            if self._profile == "lame-duck":
+                self._run_with_plain_messages(f"plain{number}", scenes[0].stream, seconds)
+            else:
+                self.trouble.run(scenes[0].stream, seconds, self._say)
+            self.findings += self.trouble.findings
+            healed = self.heal(scenes)
+        for scene in scenes:
+            if healed:
+                self._compare(scene)
+            for objects in (scene.cursors, scene.names):
+                self.counts += objects.counts
+                self.findings += objects.check()
+            self.findings += scene.assignments.findings
+            self.counts["calls that grpcio never ended"] += scene.stuck
+            self.counts["stored directly"] += scene.copies
+            self.counts["in overlapping streams"] += scene.shared
+            self.counts["epochs of groups"] += len(scene.assignments.served)
+        self._clean_up()
+        self.findings += [
+            f"{server.server_id} has failed: see its log"
+            for server in self._network.all
+            if "Traceback" in server.log
+        ]
+        self._say(f"round {number}: {len(self.findings)} findings")
+
+    def _run_with_plain_messages(self, stream: str, target: str, seconds: float) -> None:
+        """Faults while programs publish plain NATS messages, of which none may be lost or repeated."""
+        until(lambda: self.create(stream))
+        with publishing(self._network.nats_servers, stream, self._pause) as publishers:
+            self.trouble.run(target, seconds, self._say)
+        end = time.monotonic() + self.patience
+        while (findings := check(publishers, self._plain(stream))) and time.monotonic() < end:
+            time.sleep(0.1)  # the last ones are still on their way
+        self.findings += findings
+        self.counts["plain messages"] += sum(len(each.published) for each in publishers)
+        self.counts["moves of plain publishers"] += sum(each.moves for each in publishers)
+
+    def _plain(self, stream: str) -> list[bytes]:
+        """What the leader of a stream holds."""
+        leader = self._network.leader_of(stream)
+        newest = described(leader.api(), stream).newestOffset
+        return [message.value for message in piece(leader.api(), stream, 0, newest, self.patience)]
+
+    def create(self, stream: str) -> bool:
+        """Create the stream of a scene, if it can be; whether it is there."""
+        request = api_pb2.CreateStreamRequest(
+            name=stream,
+            subject=stream,
+            replicationFactor=REPLICAS,
+            minIsr=api_pb2.NullableInt32(value=2),
+            optimisticConcurrencyControl=api_pb2.NullableBool(value=stream.startswith("ordered")),
+        )
+        try:
+            self._network.any_api().CreateStream(request, timeout=10)
+        except grpc.RpcError as error:
+            return error.code() == grpc.StatusCode.ALREADY_EXISTS
+        return True
+
+    def _clean_up(self) -> None:
+        """Delete the streams of the round; without findings only, as their data tells more."""
+        api = self._network.any_api()
+        for stream in metadata(api).streamMetadata if not self.findings else ():
+            if not stream.name.startswith("__"):
+                api.DeleteStream(api_pb2.DeleteStreamRequest(name=stream.name), timeout=self.patience)
+
+    def heal(self, scenes: Sequence[Scene]) -> bool:
+        """Whether all is well soon after the last fault: everybody up, in sync, and taking messages."""
+        begin, network = time.monotonic(), self._network
+        conditions: list[tuple[str, Callable[[], Any]]] = [
+            ("not all servers are up", lambda: all(server.is_up for server in network.all))
+        ]
+        for scene in scenes:
+            conditions += [
+                (
+                    f"servers do not agree on a leader of {scene.stream}",
+                    partial(network.leader_of, scene.stream),
+                ),
+                (f"replicas of {scene.stream} are not in sync", partial(self._in_sync, scene.stream)),
+                (f"no message to {scene.stream} is acked", partial(self._acked, scene)),
+            ]
+        conditions.append(("servers do not say the same of the metadata", self._agree))
+        end = begin + self.patience
+        failed = next((what for what, condition in conditions if not _comes_true(condition, end)), None)
+        if failed is not None:
+            self.findings.append(f"{failed} {self.patience:g} seconds after the last fault")
+            return False
+        seconds = time.monotonic() - begin
+        self.longest_healing = max(self.longest_healing, seconds)
+        self._say(f"healed within {seconds:.1f} seconds")
+        return True
+
+    def _in_sync(self, stream: str) -> bool:
+        return all(len(described(server.api(), stream).isr) == REPLICAS for server in self._network.all)
+
+    def _agree(self) -> bool:
+        """Whether all servers say the same of every stream; clients go on changing some meanwhile."""
+        found = set()
+        for server in self._network.all:
+            streams = sorted(metadata(server.api()).streamMetadata, key=lambda stream: stream.name)
+            found.add(
+                tuple(
+                    (stream.name, number, partition.leader, tuple(sorted(partition.isr)), partition.readonly)
+                    for stream in streams
+                    for number, partition in sorted(stream.partitions.items())
+                )
+            )
+        return len(found) == 1
+
+    def _acked(self, scene: Scene) -> bool:
+        self.counts["messages after healing"] += 1
+        value = b"healed-%d" % self.counts["messages after healing"]
+        scene.history.sends(value)
+        request = api_pb2.PublishRequest(
+            stream=scene.stream, value=value, ackPolicy=api_pb2.ALL, expectedOffset=-1
+        )
+        ack = self._network.any_api().Publish(request, timeout=ATTEMPT_SECONDS).ack
+        scene.history.acks(value, ack.offset)
+        return True
+
+    def _compare(self, scene: Scene) -> None:
+        """Check what clients have seen, with what every replica holds now."""
+        leader = self._network.leader_of(scene.stream)
+        found = described(leader.api(), scene.stream)
+        replicas = {
+            name: self._content(self._network.named(name), scene.stream, found.newestOffset)
+            for name in found.replicas
+        }
+        history = scene.history
+        self.findings += history.check(replicas, leader.server_id)
+        self.counts += Counter(
+            {
+                "acked ALL": len(history.acked),
+                "acked LEADER": len(history.acked_by_leader),
+                "lost after an ack LEADER": history.lost,
+                "read": len(history.read),
+                "compared": sum(map(len, replicas.values())),
+            }
+        )
+        self._say(f"{scene.stream}: {len(history.acked)} acked, {len(history.read)} read")
+
+    def _content(self, server: Server, stream: str, newest: int) -> dict[int, Held]:
+        """What a replica holds, up to an offset that all have to have."""
+        messages = piece(server.api(), stream, 0, newest, self.patience)
+        return {message.offset: Held.of(message) for message in messages}
+
+    def stop(self) -> None:
+        """Stop all servers, and have the files of their logs read by who knows nothing of servers."""
+        for server in self._network.all:
+            if server.process is not None and (status := server.stop()) != 0:
+                self.findings.append(f"{server.server_id} stopped with status {status}")
+        for server in self._network.all:
+            if not any(server.data_dir.glob("streams/*/*/*.log")):
+                continue
+            command = [sys.executable, "-m", "liftbridge.cli.main", "log", "verify", "--quiet"]
+            verified = subprocess.run(
+                [*command, str(server.data_dir)], capture_output=True, text=True, check=False
+            )
+            self.counts["data directories verified"] += 1
+            if verified.returncode != 0:
+                self.findings.append(f"{server.data_dir}: {verified.stdout}{verified.stderr}")
+
+    def _say(self, text: str) -> None:
+        print(f"{time.monotonic() - self._begun:7.1f} {text}", flush=True)
+
+    def summary(self) -> dict[str, Any]:
+        """What was done, checked and found."""
+        return {
+            "seed": self._seed,
+            "servers": len(self._network.all),
+            "seconds": round(time.monotonic() - self._begun),
+            "faults": dict(sorted(self.trouble.done.items())),
+            "counts": dict(self.counts),
+            "longest healing in seconds": round(self.longest_healing, 1),
+            "findings": self.findings,
+        }
+
+
+def _comes_true(condition: Callable[[], Any], end: float) -> bool:
+    try:
+        until(condition, end - time.monotonic())
+    except AssertionError:
+        return False
+    return True
+
+
+def main() -> int:
+    """Run as the command line says; the exit status says whether anything was found."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
+    parser.add_argument("--minutes", type=float, default=5)
+    parser.add_argument("--servers", type=int, default=3)
+    parser.add_argument("--profile", choices=PROFILES, default="everything")
+    parser.add_argument("--sync", choices=("never", "interval", "always"), default="always")
+    parser.add_argument("--tls", action="store_true", help="TLS to clients, between servers and to NATS")
+    parser.add_argument("--pause", type=float, default=0.01, help="seconds between messages of a producer")
+    parser.add_argument("--calm", type=float, default=1, help="how many times as long between faults")
+    parser.add_argument(
+        "--patience", type=float, default=HEAL_SECONDS, help="seconds after which all has to be well again"
+    )
+    parser.add_argument("--summary", type=Path, help="where the summary goes as JSON")
+    options = parser.parse_args()
+    harness.START_SECONDS = max(harness.START_SECONDS, options.patience)
+    directory = Path(tempfile.mkdtemp(prefix="liftbridge-chaos-"))
+    print(f"seed {options.seed}, {options.servers} servers in {directory}", flush=True)
+    network = Network(directory, options.servers, {"streams.sync.policy": options.sync}, tls=options.tls)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # until servers run there is nothing to check
+    with network:
+        chaos = Chaos(network, options.seed, options.profile, pause=options.pause)
+        chaos.patience, chaos.trouble.calm = options.patience, options.calm
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda *_: chaos.end())
+        chaos.run(60 * options.minutes)
+        chaos.stop()
+        summary = chaos.summary()
+    text = json.dumps({**summary, "findings": summary["findings"][:20]}, indent=2)
+    print(text)
+    if options.summary:
+        options.summary.write_text(text + "\n")
+    if not chaos.findings:
+        shutil.rmtree(directory)
+        print("nothing found")
+        return 0
+    for server in network.all:
+        (directory / f"{server.server_id}.log").write_text(server.log)
+    print(f"{len(chaos.findings)} findings; data and logs are in {directory}")
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,162 @@
+"""Checks of `chaos.py`: whether the messages, acks and reads seen by clients are consistent.
+
+A history has what was sent, what was acked and where, and what readers got. At the end it is compared with
+what the replicas hold. Every value is sent once, so it is there once at most. What may be lost is a message
+without an ack, and one that only the leader has acked when somebody else leads now; the latter are counted.
+
+Invariants (docs/internals/replication.md has all):
+* who was acked `ALL` is where the ack says, for ever, and so is everything that anybody has read;
+* readers get every offset, one after the other, and all of them the same;
+* what is sent after an ack `ALL` has come lies behind what that is for;
+* all replicas hold the same.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+SHOWN_BYTES = 40
+
+
+@dataclass(frozen=True)
+class Held:
+    """A message as somebody has got it: its value, and a digest of all that does not change with it."""
+
+    value: bytes
+    digest: int
+
+    def __str__(self) -> str:
+        return f"Held(value={self.value[:SHOWN_BYTES]!r}, digest={self.digest})"
+
+    @classmethod
+    def of(cls, message: Any) -> Held:
+        """Take it from a message of the API."""
+        return cls(
+            message.value, hash((message.key, message.timestamp, tuple(sorted(message.headers.items()))))
+        )
+
+
+class History:
+    """Of one partition; filled by many threads at once.
+
+    Attributes:
+        acked: offsets by value, of messages that were acked `ALL`.
+        acked_by_leader: the same of policy `LEADER`.
+        read: what readers got, by offset.
+        lost: after `check`, how many messages were lost that only their leader had acked.
+    """
+
+    def __init__(self) -> None:
+        self.acked: dict[bytes, int] = {}
+        self.acked_by_leader: dict[bytes, int] = {}
+        self.read: dict[int, Held] = {}
+        self.findings: list[str] = []
+        self.lost = 0
+        self._behind: dict[bytes, int] = {}  # by value that was sent: the newest offset acked before
+        self._newest = -1
+        self._lock = threading.Lock()
+
+    def sends(self, value: bytes) -> None:
+        """A message is about to be sent, with a value of its own."""
+        with self._lock:
+            assert value not in self._behind, "a value is sent once"
+            self._behind[value] = self._newest
+
+    def acks(self, value: bytes, offset: int, *, by_all: bool = True, expected: int | None = None) -> None:
+        """Its ack has come, of policy `ALL` or `LEADER`; `expected` is where alone it was to be stored."""
+        with self._lock:
+            if expected is not None and offset != expected:
+                self.findings.append(f"{value!r} was acked at {offset}, and was for {expected} only")
+            (self.acked if by_all else self.acked_by_leader)[value] = offset
+            if by_all:
+                self._newest = max(self._newest, offset)
+
+    def reads(self, expected: int, message: Any) -> None:
+        """A reader that was to get an offset next got this message."""
+        held = Held.of(message)
+        with self._lock:
+            if message.offset != expected:
+                self.findings.append(f"a reader at {expected} got {message.offset}")
+            if (before := self.read.setdefault(message.offset, held)) != held:
+                self.findings.append(f"offset {message.offset} was {before}, and then {held}")
+
+    def fails(self, text: str) -> None:
+        """A client was told something that it may not be told."""
+        with self._lock:
+            self.findings.append(text)
+
+    @property
+    def newest(self) -> int:
+        """The newest offset that was acked `ALL`, -1 before the first."""
+        return self._newest
+
+    def lacking(self, log: Mapping[int, Held], newest: int | None = None) -> list[bytes]:
+        """The values acked `ALL`, up to an offset if given, that a log does not have where the ack says."""
+        last = self._newest if newest is None else newest
+        with self._lock:
+            acked = list(self.acked.items())
+        return [
+            value
+            for value, offset in acked
+            if offset <= last and (offset not in log or log[offset].value != value)
+        ]
+
+    def check(self, replicas: Mapping[str, Mapping[int, Held]], leader: str) -> list[str]:
+        """Everything that cannot be, now that all has healed; `replicas` is what each of them holds."""
+        final = replicas.get(leader, {})
+        found = [*self.findings, *self._check_acks(final), *self._check_order(final)]
+        for offset, held in self.read.items():
+            if final.get(offset) != held:
+                found.append(f"{held} was read at {offset}, where {final.get(offset)} is")
+        if sorted(final) != list(range(len(final))):
+            found.append("offsets are missing")
+        for server, log in replicas.items():
+            found += [
+                f"{server} has {log.get(offset)} at {offset}, and {leader} has {final.get(offset)}"
+                for offset in sorted({*log, *final})
+                if log.get(offset) != final.get(offset)
+            ]
+        return found
+
+    def _check_acks(self, final: Mapping[int, Held]) -> Iterator[str]:
+        places = {held.value: offset for offset, held in final.items()}
+        for value, offset in self.acked.items():
+            if offset not in final or final[offset].value != value:
+                yield f"{value!r} was acked at {offset}, where {final.get(offset)} is"
+        # Two may lead for a moment when leadership moves, and both get what comes from NATS: what one of them
+        # has acked alone is lost with its log then, and the other one has the message elsewhere.
+        self.lost = sum(places.get(value) != offset for value, offset in self.acked_by_leader.items())
+
+    def _check_order(self, final: Mapping[int, Held]) -> Iterator[str]:
+        for value, count in Counter(held.value for held in final.values()).items():
+            if count > 1:
+                yield f"{value!r} was sent once, and is there {count} times"
+        for offset, held in final.items():
+            behind = self._behind.get(held.value)
+            if behind is None:
+                yield f"{held.value!r} was never sent"
+            elif offset <= behind:
+                yield f"{held.value!r} is at {offset}, and was sent after {behind} was acked"
+
+
+class Assignments:
+    """Which member of a group was served a partition, by the epochs of the group: one member in each.
+
+    Epoch 0 says nothing: every group that is made begins with it, also after all members were lost.
+    """
+
+    def __init__(self) -> None:
+        self.findings: list[str] = []
+        self.served: dict[tuple[int, int], str] = {}
+        self._lock = threading.Lock()
+
+    def serves(self, epoch: int, partition: int, member: str) -> None:
+        """A member that subscribed with an epoch has got a message."""
+        with self._lock:
+            other = self.served.setdefault((epoch, partition), member) if epoch else member
+            if other != member:
+                self.findings.append(f"{other} and {member} both read partition {partition} in epoch {epoch}")

@@ -1,0 +1,137 @@
+"""W-R16: a deposed leader stores no waiting messages.
+
+In the original, messages that waited when another one was made leader could be appended after the log had
+been cut off to that of the new leader, and it stayed different for ever. Here two real servers run in the
+process of the test, so that it can say what happens between them, and when.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import trio
+from calls import TIMEOUT, NatsClient, ack_of, envelope
+from harness import Nats
+from waiting import until_async
+
+from liftbridge.broker.app import Server
+from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.config import load
+from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.parts import Parts
+from liftbridge.client import Client, connect
+from liftbridge.core.metadata.operations import PauseStream, ResumeStream
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
+from liftbridge.proto import api_pb2
+
+
+@asynccontextmanager
+async def two(directory: Path) -> AsyncIterator[tuple[Client, Nats, dict[str, Parts]]]:
+    """A client of two servers, their NATS server, and their parts. They store what has come when it is three
+    messages, or after an hour."""
+    found: dict[str, Parts] = {}
+
+    with Nats(directory / "nats") as nats, trio.fail_after(3 * TIMEOUT):
+        async with trio.open_nursery() as nursery:
+            addresses = []
+            for name in ("a", "b"):
+                flags = {
+                    "data.dir": directory / name,
+                    "listen": "127.0.0.1:0",
+                    "nats.servers": [nats.url],
+                    "clustering.server.id": name,
+                    "clustering.raft.bootstrap.seed": name == "a",
+                    "batch.max.time": "1h",
+                    "batch.max.messages": 3,
+                }
+                server = Server(load(None, flags, {}))
+                up = await nursery.start(server.serve)
+                found[name] = server.parts
+                addresses.append(f"{up.grpc_host}:{up.grpc_port}")
+            async with connect(*addresses) as client:
+                yield client, nats, found
+            nursery.cancel_scope.cancel()
+
+
+def message(number: int) -> bytes:
+    """A message that wants an ack."""
+    return envelope(api_pb2.Message(value=b"%d" % number, ackInbox="acks", correlationId=str(number)))
+
+
+def stored(partition: Partition) -> tuple[object, ...]:
+    """The content of a replica's log."""
+    log = partition.data.log
+    return log.epochs, log.reader.read_frames(0, log.next_offset, partition.prefix)
+
+
+async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
+    async with two(tmp_path) as (client, nats, parts):
+        await client.create_stream("orders", "orders", replication_factor=2)
+        controller = parts["a"][Metadata].controller
+        state = controller.state
+        stream, model = state.streams["orders"], state.partition("orders", 0)
+        (successor,) = set(model.replicas) - {model.leader}
+        old, new = (
+            parts[each][Partitions].streams.replica((stream.stream_id, 0))
+            for each in (model.leader, successor)
+        )
+        with NatsClient(nats.url) as publisher:
+            acks = publisher.subscribe("acks")
+            publisher.publish("orders", message(0), message(1))
+            await until_async(lambda: old.counts.messages_received == 2)
+            before, leading = old.data.log.next_offset, old.leading
+            nursery, fenced = leading.nursery, []
+
+            def check_fencing(*_):
+                """Runs in the call that applies an operation, before any task can."""
+                if old.model.leader == successor:
+                    fenced.append(leading.ended and nursery.cancel_scope.cancel_called)
+
+            parts[model.leader][Metadata].controller.subscribe(check_fencing)
+            # Not a hand-over, which would store them first: the old leader is told that it is none.
+            change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
+            await controller.propose(ChangeLeaders((change,)))
+            await until_async(lambda: old.model.leader == successor)
+            assert fenced[0]
+            # Later messages could reach the old leader otherwise, which sends them on out of order.
+            await until_async(lambda: new.state is State.LEADING)
+            # The time of the batch is over.
+            leading._committer.complete_batch()
+            assert old.data.log.next_offset == before
+            await until_async(lambda: acks.qsize() == 2)
+            refused = [ack_of(acks.get().data) for _ in range(2)]
+            assert {(ack.correlationId, ack.ackError) for ack in refused} == {
+                ("0", api_pb2.Ack.UNKNOWN),
+                ("1", api_pb2.Ack.UNKNOWN),
+            }
+            publisher.publish("orders", *(message(number) for number in range(2, 5)))
+            await until_async(lambda: acks.qsize() == 3)
+        await until_async(lambda: old.data.high_watermark == new.data.high_watermark == 2)
+        assert stored(old) == stored(new)
+        async with client.subscribe("orders", start="earliest", stop=2) as messages:
+            assert [each.value async for each in messages] == [b"2", b"3", b"4"]
+
+
+async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pause(tmp_path, monkeypatch):
+    async with two(tmp_path) as (client, _, parts):
+        await client.create_stream("orders", "orders", replication_factor=2)
+        state = parts["a"][Metadata].controller.state
+        stream_id, model = state.streams["orders"].stream_id, state.partition("orders", 0)
+        (successor,) = set(model.replicas) - {model.leader}
+        controller, streams = (
+            parts[model.leader][Metadata].controller,
+            parts[model.leader][Partitions].streams,
+        )
+        leading, received = streams.partition("orders", 0).leading, trio.Event()
+        monkeypatch.setattr(streams, "wait_received", received.wait)
+        await controller.propose(PauseStream("orders", stream_id, (0,), False, 1))
+        await controller.propose(ResumeStream("orders", stream_id, (0,), 2))
+        assert not leading.ended
+        epoch = controller.state.partition("orders", 0).epoch
+        await controller.propose(ChangeLeaders((LeaderChange(stream_id, 0, epoch, successor),)))
+        assert leading.ended
+        received.set()
+        await until_async(lambda: streams.partition("orders", 0).state is State.FOLLOWING)

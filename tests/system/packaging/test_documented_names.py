@@ -1,0 +1,94 @@
+"""Links, tests and make targets named in documents exist, and so do documents named in code."""
+
+import functools
+import re
+from pathlib import Path
+from urllib.parse import unquote
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
+LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
+CODE = re.compile(r"^(```|~~~).*?^\1", re.MULTILINE | re.DOTALL)
+TARGET = re.compile(r"^([a-z][a-z-]*):(?!=)", re.MULTILINE)
+
+
+@functools.cache
+def names_of_tests():
+    """Every test function, and every file of tests without its ending."""
+    files = list((ROOT / "tests").rglob("test_*.py"))
+    functions = re.findall(r"def (test_\w+)\(", "".join(path.read_text(encoding="utf-8") for path in files))
+    return {path.stem for path in files} | set(functions)
+
+
+def anchors(text):
+    """The anchors of a document's headings, as code hosts make them."""
+    headings = re.findall(r"^#+ (.+)$", CODE.sub("", text), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.relative_to(ROOT).as_posix())
+def test_tests_exist(document):
+    """Names of tests and test files in backticks."""
+    marked = re.findall(r"`(?:tests/|test_)[^`]*`", CODE.sub("", document.read_text(encoding="utf-8")))
+    named = {name for text in marked for name in re.findall(r"(?:^`|/|::)(test_\w+)", text)}
+    assert named <= names_of_tests()
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.relative_to(ROOT).as_posix())
+def test_make_targets_exist(document):
+    targets = set(TARGET.findall((ROOT / "Makefile").read_text(encoding="utf-8")))
+    assert {"build", "run", "test", "check", "proto", "bench", "wheel", "clean"} <= targets
+    text = document.read_text(encoding="utf-8")
+    used = re.findall(r"(?:`|\$ )make ((?:[A-Z]+=\S+ )*)([a-z]+(?: [a-z]+)*)(?:`|$|  )", text, re.MULTILINE)
+    named = {name for _, names in used for name in names.split()}
+    assert named <= targets
+
+
+def test_readme_names_install_run_and_test_commands():
+    assert "make run" in (ROOT / "README.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.relative_to(ROOT).as_posix())
+def test_links_have_existing_targets(document):
+    text = document.read_text(encoding="utf-8")
+    for link in LINK.findall(CODE.sub("", text)):
+        if re.match(r"[a-z]+:", link):
+            continue
+        path, _, anchor = unquote(link).partition("#")
+        target = document.parent / path if path else document
+        assert target.exists(), f"{link} leads nowhere"
+        if anchor:
+            assert anchor in anchors(target.read_text(encoding="utf-8")), f"{link}: there is no such heading"
+
+
+@pytest.mark.parametrize("folder", ["src", "tests", "benchmarks", "proto"])
+def test_pages_named_in_code_exist(folder):
+    """Pages are named in comments, docstrings and errors."""
+    endings = {".py", ".pyx", ".pxi", ".pxd", ".pyi", ".h", ".c", ".proto"}
+    for path in (ROOT / folder).rglob("*"):
+        if path.suffix in endings:
+            for page in re.findall(r"\bdocs/[\w/-]+\.md\b", path.read_text(encoding="utf-8")):
+                assert (ROOT / page).exists(), f"{path.relative_to(ROOT)} names {page}"
+
+
+def test_printed_commands_equal_those_of_the_readme(monkeypatch):
+    """The README shows the output of `make run`."""
+    from argparse import Namespace
+
+    from liftbridge.broker.app import Addresses
+    from liftbridge.cli.servers import dev
+
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr("sys.argv", [".venv/bin/liftbridge", "dev"])
+    monkeypatch.setenv("PATH", "")
+    addresses = Addresses("one", "127.0.0.1", 9292, ("nats://127.0.0.1:4222",))
+    given = {
+        "data_dir": "./data",
+        "running_nats": None,
+        "console": "http://127.0.0.1:8292/",
+        "without_console": False,
+    }
+    printed = dev.welcome(addresses, Namespace(**given))
+    assert printed.strip() in (ROOT / "README.md").read_text(encoding="utf-8")

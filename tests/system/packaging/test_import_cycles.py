@@ -1,0 +1,32 @@
+"""There are no import cycles. Imports for type checkers do not count."""
+
+import ast
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+SOURCES = Path(__file__).parents[3] / "src"
+MODULES = {
+    ".".join(path.relative_to(SOURCES).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in (SOURCES / "liftbridge").rglob("*.py")
+}
+
+
+def imported(name):
+    """The modules of the package that a module imports while it is imported itself."""
+    path = MODULES[name]
+    package = name if path.name == "__init__.py" else name.rpartition(".")[0]
+    for statement in ast.parse(path.read_text(encoding="utf-8")).body:
+        if isinstance(statement, ast.Import):
+            yield from (each.name for each in statement.names)
+        elif isinstance(statement, ast.ImportFrom):
+            above = package.rsplit(".", statement.level - 1)[0] if statement.level else ""
+            source = ".".join(filter(None, [above, statement.module]))
+            for each in statement.names:
+                inner = f"{source}.{each.name}"
+                yield inner if inner in MODULES else source
+
+
+def test_modules_have_no_import_cycles():
+    graph = {name: {each for each in imported(name) if each in MODULES and each != name} for name in MODULES}
+    assert len(graph["liftbridge.broker.app"]) > 10
+    assert len(list(TopologicalSorter(graph).static_order())) == len(MODULES)  # else it raises CycleError
