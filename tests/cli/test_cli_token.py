@@ -3,7 +3,7 @@
 import pytest
 from cli_support import cli
 
-from liftbridge.broker.authz import token_file as tokens
+from liftbridge.protocol import token_file as tokens
 
 
 @pytest.fixture(name="path")

@@ -12,8 +12,8 @@ from harness import Server
 from secured import MODEL, Files, locked_pair
 
 import liftbridge.client as lc
-from liftbridge.broker.authz import token_file as tokens
 from liftbridge.client import sync
+from liftbridge.protocol import token_file as tokens
 
 ACTIONS = (
     "FetchMetadata",

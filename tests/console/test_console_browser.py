@@ -12,12 +12,12 @@ from calls import create, nullable, publish, read_all, until
 from console_support import started
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
-from liftbridge.broker.authz import token_file as tokens
 from liftbridge.client import sync
 from liftbridge.console.command_line import Command
 from liftbridge.console.findings import Finding
 from liftbridge.console.overview import finding_document
 from liftbridge.proto import api_pb2
+from liftbridge.protocol import token_file as tokens
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 PAGES = {

@@ -7,8 +7,8 @@ import httpx2 as httpx
 from calls import TIMEOUT, create, publish, until
 from console_support import OURS, started
 
-from liftbridge.broker.authz import token_file as tokens
 from liftbridge.console.tail import BATCH_MESSAGES, LiveViews
+from liftbridge.protocol import token_file as tokens
 
 PASSWORD = "correct horse battery"
 

@@ -4,12 +4,12 @@ import pytest
 from console_support import URL
 from starlette.testclient import TestClient
 
-from liftbridge.broker.authz import token_file as tokens
-from liftbridge.broker.authz.token_file import NEVER, TokenFileError
 from liftbridge.cli.common.session import Target
 from liftbridge.console.app import Settings, make_app
 from liftbridge.console.login import Login
 from liftbridge.console.watch import Watch
+from liftbridge.protocol import token_file as tokens
+from liftbridge.protocol.token_file import NEVER, TokenFileError
 
 PASSWORD = "correct horse battery"
 

@@ -12,10 +12,10 @@ from calls import TIMEOUT, create, publish, until
 from console_support import OURS, environment, nobody, started
 from harness import run_command
 
-from liftbridge.broker.authz import token_file as tokens
 from liftbridge.cli.common.exits import CommandError
 from liftbridge.cli.servers.dev_servers import start_beside
 from liftbridge.console.serving import Options, Place, login_of, place_of, url_of
+from liftbridge.protocol import token_file as tokens
 
 
 def test_the_page_and_its_files_are_served_until_a_signal(shared):

@@ -16,9 +16,9 @@ from calls import TIMEOUT
 from cryptography import x509
 from harness import Server
 
-from liftbridge.broker.authz import token_file as tokens
-from liftbridge.broker.authz.token_file import NEVER
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol import token_file as tokens
+from liftbridge.protocol.token_file import NEVER
 
 MODEL = """\
 [request_definition]

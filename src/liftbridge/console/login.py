@@ -20,8 +20,8 @@ from pathlib import Path
 import anyio
 import anyio.to_thread
 
-from liftbridge.broker.authz.token_file import Entry, TokenFileError, read, with_password
 from liftbridge.console.answers import RefusedError
+from liftbridge.protocol.token_file import Entry, TokenFileError, read, with_password
 
 COOKIE = "liftbridge-console"
 """Begins the name of the cookie, which a browser sends to all ports of a host."""

@@ -21,7 +21,6 @@ from pathlib import Path
 import trio
 import uvicorn
 
-from liftbridge.broker.authz.token_file import TokenFileError
 from liftbridge.cli.common.exits import CommandError, Exit
 from liftbridge.cli.common.session import Target
 from liftbridge.client._connections.tls import PassPhrase
@@ -29,6 +28,7 @@ from liftbridge.console.app import Settings, make_app
 from liftbridge.console.login import Login
 from liftbridge.console.watch import Watch
 from liftbridge.net.listening import ALL, open_listeners
+from liftbridge.protocol.token_file import TokenFileError
 from liftbridge.util.file_watch import FileWatch
 from liftbridge.util.pem_files import load_pair
 

@@ -8,9 +8,9 @@ import trio
 import trio.testing
 
 from liftbridge.broker.authz import TokenClients, token_clients
-from liftbridge.broker.authz import token_file as tokens
-from liftbridge.broker.authz.token_file import NEVER, Entry, TokenFileError
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode, Undecided
+from liftbridge.protocol import token_file as tokens
+from liftbridge.protocol.token_file import NEVER, Entry, TokenFileError
 
 PASSWORD = "correct horse battery"
 

@@ -12,10 +12,10 @@ from harness import Server, run_command
 from secured import Files
 
 import liftbridge.client as lc
-from liftbridge.broker.authz import token_file as tokens
-from liftbridge.broker.authz.token_file import NEVER
 from liftbridge.client._connections import connection
 from liftbridge.proto import api_pb2
+from liftbridge.protocol import token_file as tokens
+from liftbridge.protocol.token_file import NEVER
 
 DENIED, STRANGER = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED
 RULES = [

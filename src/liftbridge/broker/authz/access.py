@@ -19,11 +19,11 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.authz import Audit, Authorizer, AuthzFileError, TokenClients
-from liftbridge.broker.authz.token_file import TokenFileError
 from liftbridge.broker.config import Config, ConfigError
 from liftbridge.broker.config.certificates import Certificates
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
 from liftbridge.broker.parts import Part, ServerProblem
+from liftbridge.protocol.token_file import TokenFileError
 from liftbridge.util.file_watch import FileWatch
 from liftbridge.util.prometheus import Families
 

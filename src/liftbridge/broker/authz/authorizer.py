@@ -42,10 +42,10 @@ from liftbridge.broker.authz.rpcs import (
     Check,
 )
 from liftbridge.broker.authz.token_clients import WRONG, TokenClients
-from liftbridge.broker.authz.token_file import NEVER, TokenFileError
 from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
 from liftbridge.net.rpc import CallContext, RpcFailedError, Status, StatusCode, Undecided, rpc_error
 from liftbridge.protocol.credentials import HEADER
+from liftbridge.protocol.token_file import NEVER, TokenFileError
 
 logger = logging.getLogger("liftbridge.authz")
 

@@ -27,9 +27,9 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.authz.token_file import NEVER, Entry, digest_of, read
 from liftbridge.net.rpc import CallContext, StatusCode, Undecided, rpc_error
 from liftbridge.protocol.credentials import HEADER, MAX_CHARACTERS
+from liftbridge.protocol.token_file import NEVER, Entry, digest_of, read
 
 _SCHEME = "Bearer "
 # The most wrong tokens that are remembered.

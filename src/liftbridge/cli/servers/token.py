@@ -1,5 +1,5 @@
 """`liftbridge token`: create, list and revoke the tokens by which clients without certificates identify
-themselves. It changes the file of the server (`liftbridge.broker.authz.token_file`); no server is needed."""
+themselves. It changes the file of the server (`liftbridge.protocol.token_file`); no server is needed."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
-from liftbridge.broker.authz import token_file as tokens
-from liftbridge.broker.authz.token_file import NEVER, Entry, TokenFileError, shown_time
 from liftbridge.cli.common.exits import CommandError, Exit
 from liftbridge.cli.common.output import Output, note
 from liftbridge.cli.common.session import Parser, add_json, completes, ending
 from liftbridge.cli.common.values import argument, duration
+from liftbridge.protocol import token_file as tokens
+from liftbridge.protocol.token_file import NEVER, Entry, TokenFileError, shown_time
 
 VARIABLE = "LIFTBRIDGE_TLS_CLIENT_AUTHZ_TOKENS"
 DEFAULT_FILE = "tokens"

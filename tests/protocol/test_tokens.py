@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from liftbridge.broker.authz import token_file as tokens
-from liftbridge.broker.authz.token_file import NEVER, Entry, TokenFileError
+from liftbridge.protocol import token_file as tokens
+from liftbridge.protocol.token_file import NEVER, Entry, TokenFileError
 
 PASSWORD = "correct horse battery"
 
