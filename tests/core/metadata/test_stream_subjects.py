@@ -10,11 +10,12 @@ from metadata_cases import copy_of, create
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.model import StreamSettings
-from liftbridge.core.metadata.recorded_subjects import RecordedSubjects, matches
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import EditStream
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.subjects import matches
 
 SUBJECTS = st.lists(st.sampled_from(["a", "1", "2", "*"]), min_size=1, max_size=3).map(".".join)
 MESSAGES = [tokens for size in range(1, 5) for tokens in itertools.product("a12", repeat=size)]

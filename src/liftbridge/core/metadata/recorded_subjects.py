@@ -6,10 +6,11 @@ are found by a dictionary lookup, those with wildcards one by one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.validation import MAX_PARTITIONS
+from liftbridge.protocol.subjects import covers, has_wildcards
 
 _MAX_DIGITS = len(str(MAX_PARTITIONS))
 
@@ -23,7 +24,7 @@ class RecordedSubjects:
         for stream in streams:
             for subject, count in partition_counts(stream).items():
                 tokens = subject.split(".")
-                if {"*", ">"}.isdisjoint(tokens):
+                if not has_wildcards(tokens):
                     self._partitions[subject] = max(count, self._partitions.get(subject, 0))
                 else:
                     self._patterns.append((tokens, count))
@@ -35,7 +36,7 @@ class RecordedSubjects:
             return True
         tokens = subject.split(".")
         return any(
-            matches(pattern, tokens) or (number < count and matches(pattern, tokens[:-1]))
+            covers(pattern, tokens) or (number < count and covers(pattern, tokens[:-1]))
             for pattern, count in self._patterns
         )
 
@@ -58,15 +59,3 @@ def partition_of_token(token: str) -> int:
     if token.isascii() and token.isdecimal() and token[0] != "0" and len(token) <= _MAX_DIGITS:
         return int(token)
     return MAX_PARTITIONS
-
-
-def matches(pattern: Sequence[str], tokens: Sequence[str]) -> bool:
-    """Whether NATS delivers a subject to a subscription with this pattern; both are split into tokens. The
-    subject may have wildcards: then whether it delivers everything on it."""
-    if pattern[-1] == ">":
-        return len(tokens) >= len(pattern) and _matches_each(pattern[:-1], tokens)
-    return len(tokens) == len(pattern) and tokens[-1] != ">" and _matches_each(pattern, tokens)
-
-
-def _matches_each(pattern: Sequence[str], tokens: Sequence[str]) -> bool:
-    return all(wanted in ("*", token) for wanted, token in zip(pattern, tokens, strict=False))

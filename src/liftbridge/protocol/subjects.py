@@ -1,0 +1,29 @@
+"""Matches NATS subjects against patterns with wildcards.
+
+Subjects and patterns are passed as lists of tokens (`subject.split(".")`), so that a caller with many
+patterns splits each of them only once. `*` matches one token, and a final `>` matches one or more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+def has_wildcards(tokens: Sequence[str]) -> bool:
+    return "*" in tokens or ">" in tokens
+
+
+def matches(pattern: Sequence[str], tokens: Sequence[str]) -> bool:
+    """Return whether NATS delivers a message on the subject `tokens` to a subscription to `pattern`."""
+    if pattern[-1] == ">":
+        if len(tokens) < len(pattern):
+            return False
+        pattern = pattern[:-1]
+    elif len(tokens) != len(pattern):
+        return False
+    return all(wanted in ("*", token) for wanted, token in zip(pattern, tokens, strict=False))
+
+
+def covers(pattern: Sequence[str], other: Sequence[str]) -> bool:
+    """Return whether `pattern` matches every subject that the pattern `other` matches."""
+    return matches(pattern, other) and (other[-1] != ">" or pattern[-1] == ">")
