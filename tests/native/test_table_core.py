@@ -20,10 +20,10 @@ from hypothesis import strategies as st
 from liftbridge.client._tables.columns import Column, columns_of, of_schema
 from liftbridge.client._tables.inference import Shape
 from liftbridge.client.values import nanoseconds_of
-from liftbridge.core.metadata.recorded_subjects import matches
 from liftbridge.native._table import FilterRules, Rows, Span, frames_of_backup, stream_capsule
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.subjects import matches
 
 seeded = settings(derandomize=True, deadline=None, max_examples=150)
 

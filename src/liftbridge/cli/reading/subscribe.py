@@ -180,10 +180,10 @@ async def _stream(client: lc.Client, name: str) -> StreamInfo:
     try:
         return await client.stream(name)
     except lc.NotFoundError:
-        from liftbridge.core.metadata.recorded_subjects import matches
+        from liftbridge.protocol.subjects import covers
 
         for info in (await client.metadata()).streams.values():
-            if any(matches(subject.split("."), name.split(".")) for subject in info.subjects):
+            if any(covers(subject.split("."), name.split(".")) for subject in info.subjects):
                 text = f"{name!r} is a subject, which stream {info.name!r} records: subscribe to that"
                 raise CommandError(text, Exit.NOT_FOUND) from None
         raise

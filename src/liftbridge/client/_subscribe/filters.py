@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
 
+from liftbridge.protocol.subjects import has_wildcards, matches
+
 if TYPE_CHECKING:
     from liftbridge.client.values import Message
     from liftbridge.proto import api_pb2
@@ -127,18 +129,12 @@ class Filter:
     def has_subject(self, subject: str) -> bool:
         """Whether one of the subjects matches this one as a whole."""
         tokens = subject.split(".")
-        return subject in self.subjects or any(_matches(pattern, tokens) for pattern in self._patterns)
+        return subject in self.subjects or any(matches(pattern, tokens) for pattern in self._patterns)
 
     @cached_property
     def _patterns(self) -> list[list[str]]:
         split = (subject.split(".") for subject in self.subjects if "*" in subject or ">" in subject)
-        return [tokens for tokens in split if "*" in tokens or ">" in tokens]
-
-
-def _matches(pattern: list[str], tokens: list[str]) -> bool:
-    if len(tokens) < len(pattern) or (len(tokens) > len(pattern) and pattern[-1] != ">"):
-        return False
-    return all(wanted in ("*", ">", token) for wanted, token in zip(pattern, tokens, strict=False))
+        return [tokens for tokens in split if has_wildcards(tokens)]
 
 
 def _choices(name: str, given: Iterable[_T] | None, kind: type[_T]) -> frozenset[_T]:
