@@ -308,13 +308,12 @@ def failing_second_sync(machine, scratch, script):
     return plan([Kind.SYNC], sound.answer["calls"] + 1, Action.FAIL, errno.EIO)
 
 
-@pytest.mark.parametrize("module", ["liftbridge.log.files", "liftbridge.broker.datadir.durable_files"])
 @pytest.mark.parametrize("made", [1, 2, 3])
-def test_directories_of_a_killed_process_become_durable(machine, scratch, module, made):
+def test_directories_of_a_killed_process_become_durable(machine, scratch, made):
     """The killed process had not synced the name of the last directory."""
     root = empty(scratch / "root")
     disk = Disk(root)
-    code = f"from {module} import make_directory; make_directory(Path('a/b/c').absolute())"
+    code = "from liftbridge.util import durable_files; durable_files.make_directory(Path('a/b/c').absolute())"
     for how in (plan([Kind.MKDIR], made, Action.KILL_AFTER), plan(CALLS)):
         for event in machine.run("code", root, how, code=code).events:
             disk.apply(event)

@@ -174,7 +174,7 @@ def test_retention_works_on_a_full_disk(tmp_path, monkeypatch):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
     with monkeypatch.context() as patch:
-        patch.setattr("liftbridge.log.start_note.replace_file", full)
+        patch.setattr("liftbridge.log.start_note.replace_log_file", full)
         assert log.maintenance.retain(0, 10) == 3
     assert read_start(tmp_path) is None
     assert len(segments(tmp_path)) == 2

@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.datadir.boot_marker import remember_boot
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.broker.datadir.identity import (
     METADATA_DIRECTORY,
     DataDirectory,
@@ -48,6 +47,7 @@ from liftbridge.importing.errors import ImportingError
 from liftbridge.importing.streams import OriginalStreams
 from liftbridge.proto import original_pb2 as original
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.durable_files import replace_file
 
 _FLAGS = frozenset(
     {"compact_enabled", "auto_pause_disable_if_subscribers", "optimistic_concurrency_control", "encryption"}

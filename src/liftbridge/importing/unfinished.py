@@ -15,9 +15,9 @@ import uuid
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from liftbridge.broker.datadir.durable_files import replace_file, sync_directory
 from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
 from liftbridge.importing.errors import ImportingError
+from liftbridge.util.durable_files import replace_file, sync_directory
 
 _VERSION = 1
 _SAVE_SECONDS = 1.0

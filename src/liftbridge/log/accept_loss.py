@@ -19,11 +19,12 @@ from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
-from liftbridge.log.files import replace_file, sync_directory
+from liftbridge.log.files import replace_log_file
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import Damage, recover
 from liftbridge.log.segments import Codecs, SealedSegment, key_slots, pieces
+from liftbridge.util.durable_files import sync_directory
 
 DAMAGED_SUFFIX = ".damaged"
 
@@ -63,5 +64,5 @@ def _write_anew(sealed: SealedSegment, stream_id: uuid.UUID, partition: int) -> 
     os.link(sealed.path, kept)
     sync_directory(sealed.path.parent)
     stretches = (pieces(segment, start, stop) for start, stop, _ in undamaged_parts(segment))
-    replace_file(sealed.path, chain([header.encode(slots)], chain.from_iterable(stretches)))
+    replace_log_file(sealed.path, chain([header.encode(slots)], chain.from_iterable(stretches)))
     return kept

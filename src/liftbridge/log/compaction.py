@@ -45,12 +45,13 @@ from liftbridge._log import CompactionKeys, CompactionOutput, CompactionWalk, Co
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction_state import CleanPoint, CleanState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
-from liftbridge.log.files import FILE_MODE, segment_path, sync_data, write_all
+from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import LogOptions
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import Before, SealedSegment
 from liftbridge.log.state import LogState
 from liftbridge.log.throttle import Throttle
+from liftbridge.util.durable_files import write_all
 
 _NO_TIME = -1  # before all clean points
 _MAX_RANGE = (1 << 32) - 1  # offsets in a segment; its index counts them in 32 bits

@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from liftbridge._log import crc32c
-from liftbridge.log.files import replace_file
+from liftbridge.log.files import replace_log_file
 
 STATE_NAME = "compaction"
 MAX_POINTS = 1024
@@ -96,7 +96,7 @@ def write_state(directory: Path, state: CleanState) -> None:
     """Replace the file durably. Raises OSError, and the old file stays then."""
     body = _HEADER.pack(_MAGIC, state.offset, len(state.points))
     body += b"".join(_POINT.pack(each.offset, each.time_ns, each.tombstones) for each in state.points)
-    replace_file(directory / STATE_NAME, body + _CHECKSUM.pack(crc32c(body)))
+    replace_log_file(directory / STATE_NAME, body + _CHECKSUM.pack(crc32c(body)))
 
 
 def truncate_state(directory: Path, offset: int) -> None:

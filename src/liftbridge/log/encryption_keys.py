@@ -36,7 +36,8 @@ from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, crc32c
 from liftbridge.log.errors import LogError
-from liftbridge.log.files import sync_data, write_all
+from liftbridge.log.files import sync_data
+from liftbridge.util.durable_files import write_all
 from liftbridge.util.user_text import TextError, decode, suspicion
 
 VARIABLE = "LIFTBRIDGE_ENCRYPTION_KEY"

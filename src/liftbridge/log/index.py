@@ -36,7 +36,7 @@ from pathlib import Path
 from xxhash import xxh3_128_digest
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, Segment, crc32c
-from liftbridge.log.files import index_path, replace_file
+from liftbridge.log.files import index_path, replace_log_file
 from liftbridge.log.segment_store import SegmentStore, local_files
 
 _MAGIC = b"LBINDEX2"
@@ -83,7 +83,7 @@ def encode_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> byte
 
 def write_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> None:
     """Write the index file of a segment that is on disk. Raises OSError, and the old file stays then."""
-    replace_file(index_path(segment.path), encode_index(segment, stream_id, partition))
+    replace_log_file(index_path(segment.path), encode_index(segment, stream_id, partition))
 
 
 def try_write_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> None:

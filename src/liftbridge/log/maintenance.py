@@ -39,7 +39,6 @@ from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction import Compacted, Compaction
 from liftbridge.log.erasure import Erased, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
-from liftbridge.log.files import sync_directory
 from liftbridge.log.range_repair import Copied, RangeRepair, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import Damage
@@ -59,6 +58,7 @@ from liftbridge.log.state import LogState, Segments
 from liftbridge.log.throttle import Throttle
 from liftbridge.log.truncation import Truncation, begin_anew
 from liftbridge.log.writer import LogWriter
+from liftbridge.util.durable_files import sync_directory
 
 
 class LogMaintenance:

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING
 from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, ReceivedBatches, Segment, gap_batches
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogError
-from liftbridge.log.files import FILE_MODE, segment_path, sync_data, write_all
+from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.recovery import Damage
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import (
@@ -48,6 +48,7 @@ from liftbridge.log.segments import (
     scan_to,
 )
 from liftbridge.log.state import LogState
+from liftbridge.util.durable_files import write_all
 
 if TYPE_CHECKING:
     from liftbridge._log import BodyCodec

@@ -43,14 +43,11 @@ from liftbridge.log.files import (
     INDEX_SUFFIX,
     SEGMENT_SUFFIX,
     SUMMARY_SUFFIX,
-    TEMPORARY_SUFFIX,
     index_path,
-    make_directory,
     rewrite_file,
     segment_path,
     summary_path,
     sync_data,
-    sync_directory,
 )
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import Summary, ends_with, load_index, read_summary, try_write_index
@@ -70,6 +67,7 @@ from liftbridge.log.segments import (
     write_segment,
 )
 from liftbridge.log.start_note import note_start, recover_start
+from liftbridge.util.durable_files import TEMPORARY_SUFFIX, make_missing_directories, sync_directory
 
 MISSING = "the file behind it is missing, and its index tells what was in it"
 ALL_MISSING = "the log had files, and all are missing"
@@ -196,7 +194,7 @@ class _Recovery:
 
     def run(self, *, power_lost: bool) -> Recovered | None:
         """Return the result, or None if the log was truncated and has to be recovered again."""
-        make_directory(self.directory)
+        make_missing_directories(self.directory)
         self._rewrite_after_failed_sync()
         finish_swaps(self.directory, self.stream_id, self.partition)
         paths = self._from_start(self._clean_up())

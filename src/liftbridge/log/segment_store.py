@@ -13,7 +13,8 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from liftbridge.log.files import index_path, summary_path, sync_directory
+from liftbridge.log.files import index_path, summary_path
+from liftbridge.util.durable_files import sync_directory
 
 if TYPE_CHECKING:
     from liftbridge._log import ByteSource

@@ -22,8 +22,9 @@ from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES
 from liftbridge.log.errors import ForeignLogError, LogDamagedError
-from liftbridge.log.files import index_path, segment_path, summary_path, sync_directory
+from liftbridge.log.files import index_path, segment_path, summary_path
 from liftbridge.log.header import SegmentHeader
+from liftbridge.util.durable_files import sync_directory
 
 CLEANED_SUFFIX = ".cleaned"
 SWAP_SUFFIX = ".swap"

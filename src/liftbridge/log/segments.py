@@ -21,18 +21,11 @@ from typing import TYPE_CHECKING, Protocol
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
 from liftbridge.log.batch_codec import ENCRYPTED
-from liftbridge.log.files import (
-    FILE_MODE,
-    PIECE_BYTES,
-    index_path,
-    replace_file,
-    segment_path,
-    sync_data,
-    write_all,
-)
+from liftbridge.log.files import FILE_MODE, PIECE_BYTES, index_path, replace_log_file, segment_path, sync_data
 from liftbridge.log.header import KEY_SLOTS, SegmentHeader
 from liftbridge.log.index import Summary, load_index
 from liftbridge.log.segment_store import SegmentStore, local_files
+from liftbridge.util.durable_files import write_all
 
 if TYPE_CHECKING:
     from liftbridge._log import BodyCodec, ByteSource
@@ -227,7 +220,7 @@ def write_segment(directory: Path, header: SegmentHeader, codecs: Codecs, conten
     """Write and sync a segment file with `content` after the header. Returns its path. Raises OSError."""
     path = segment_path(directory, header.base_offset)
     _, key_slots = codecs.fresh()
-    replace_file(path, header.encode(key_slots) + content)
+    replace_log_file(path, header.encode(key_slots) + content)
     return path
 
 
@@ -256,7 +249,7 @@ def truncate_segment(path: Path, position: int, following: int, *, lost: bool) -
             # The header of a sparse segment has its range, so the file is replaced.
             content = os.pread(fd, position, 0)
             block = replace(header, end_offset=following).encode(content[KEY_SLOTS:SEGMENT_HEADER_BYTES])
-            replace_file(path, block + content[SEGMENT_HEADER_BYTES:] + (LOST if lost else b""))
+            replace_log_file(path, block + content[SEGMENT_HEADER_BYTES:] + (LOST if lost else b""))
         else:
             os.ftruncate(fd, position)
             sync_data(fd)

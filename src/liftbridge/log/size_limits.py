@@ -23,11 +23,12 @@ from math import ceil
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
-from liftbridge.log.files import FILE_MODE, segment_path, sync_data, write_all
+from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import SEGMENTS_PER_LIMIT, LogOptions
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import SealedSegment, key_slots, pieces
 from liftbridge.log.state import LogState, Segments
+from liftbridge.util.durable_files import write_all
 
 # A segment up to this size is not worth shortening.
 SMALL_SEGMENT_BYTES = 64 << 10

@@ -21,7 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge._log import crc32c
-from liftbridge.log.files import replace_file, sync_directory
+from liftbridge.log.files import replace_log_file
+from liftbridge.util.durable_files import sync_directory
 
 START_NAME = "start"
 NOTES = (START_NAME, "start.copy")
@@ -70,7 +71,7 @@ def read_number(path: Path, magic: bytes) -> int | None:
 def write_number(path: Path, magic: bytes, number: int) -> None:
     """Replace a note of this form durably. Raises OSError."""
     body = _BODY.pack(magic, number)
-    replace_file(path, body + _CHECKSUM.pack(crc32c(body)))
+    replace_log_file(path, body + _CHECKSUM.pack(crc32c(body)))
 
 
 def note_start(directory: Path, offset: int) -> None:

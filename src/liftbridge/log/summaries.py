@@ -36,8 +36,9 @@ from typing import NamedTuple
 from xxhash import xxh3_128_digest
 
 from liftbridge._log import CorruptBatchError, RecordFilter, Segment, admitted_ranges, chunk_at, summarise
-from liftbridge.log.files import FILE_MODE, summary_path, write_all
+from liftbridge.log.files import FILE_MODE, summary_path
 from liftbridge.log.state import LogState
+from liftbridge.util.durable_files import write_all
 
 CHUNK_BYTES = 8 << 20
 SLOT_BYTES = CHUNK_BYTES // 8

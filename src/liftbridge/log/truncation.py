@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 from liftbridge._log import Segment
 from liftbridge.log.compaction_state import truncate_state
-from liftbridge.log.files import index_path, summary_path, sync_data, sync_directory
+from liftbridge.log.files import index_path, summary_path, sync_data
 from liftbridge.log.segments import (
     Before,
     SealedSegment,
@@ -38,6 +38,7 @@ from liftbridge.log.segments import (
 )
 from liftbridge.log.start_note import remove_notes
 from liftbridge.log.state import LogState
+from liftbridge.util.durable_files import sync_directory
 
 
 @dataclass(frozen=True)
