@@ -31,8 +31,8 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from liftbridge.protocol.credentials import check_credentials
+from liftbridge.util.durable_files import replacing
 from liftbridge.util.limited_files import read_limited
-from liftbridge.util.private_files import replacing
 from liftbridge.util.user_text import TextError, decode
 
 MAX_FILE_BYTES = 16 << 20

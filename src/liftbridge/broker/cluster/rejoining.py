@@ -21,10 +21,10 @@ from __future__ import annotations
 
 import logging
 
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from liftbridge.broker.metadata.initial_journal import replace_journal
+from liftbridge.util.durable_files import replace_file
 
 REJOIN_FILE = "rejoin"
 _MEMBER, _REMOVED = "member", "removed"

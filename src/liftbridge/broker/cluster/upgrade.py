@@ -29,7 +29,6 @@ from pathlib import Path
 import trio
 
 from liftbridge import __version__
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.broker.datadir.format_version import store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import Controller
@@ -41,6 +40,7 @@ from liftbridge.core.metadata.operations import FinishUpgrade
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.util.durable_files import replace_file
 
 UPGRADE = "cluster.upgrade"
 UPGRADE_FILE = "upgrade"

@@ -9,5 +9,4 @@
 - `free_space.py` refuses messages when the disk is almost full. `reserve.py` keeps room for the metadata.
 - `replica_files.py` finds and deletes the files of partition replicas. `replica_inventory.py` notices when
   they are lost.
-- `durable_files.py` replaces small files atomically and durably.
 """

@@ -15,7 +15,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge.broker.datadir.durable_files import replace_file
+from liftbridge.util.durable_files import replace_file
 
 BOOT_FILE = "boot"
 _LINUX = Path("/proc/sys/kernel/random/boot_id")

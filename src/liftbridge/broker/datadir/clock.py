@@ -27,8 +27,8 @@ import trio
 
 from liftbridge._log import CLOCK_TOLERANCE_NS
 from liftbridge.broker.datadir.boot_marker import boot_id
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.log.clock import ClockError, ClockHistory, machine_clock
+from liftbridge.util.durable_files import replace_file
 
 CLOCK_FILE = "clock"
 LOOK_SECONDS = 1.0

@@ -21,9 +21,9 @@ from functools import partial
 from pathlib import Path
 
 from liftbridge import __version__
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, FEATURE_LEVEL, first_release_with
+from liftbridge.util.durable_files import replace_file
 
 FORMAT_FILE = "format"
 BARRIER_INDEX = 10**20 - 1

@@ -28,17 +28,17 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from liftbridge._log import crc32c
-from liftbridge.broker.datadir.durable_files import (
-    TEMPORARY,
+from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
+from liftbridge.broker.datadir.revision import server_id_in
+from liftbridge.proto import internal_pb2
+from liftbridge.util.durable_files import (
+    TEMPORARY_SUFFIX,
     StepHook,
     make_directory,
     no_hook,
     replace_file,
     write_all,
 )
-from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
-from liftbridge.broker.datadir.revision import server_id_in
-from liftbridge.proto import internal_pb2
 
 logger = logging.getLogger("liftbridge.identity")
 
@@ -166,7 +166,7 @@ def _take_lock(path: Path) -> int:
 
 def _establish(path: Path, configured_id: str | None, hook: StepHook) -> tuple[str, uuid.UUID | None]:
     state_path = path / STATE_FILE
-    state_path.with_name(STATE_FILE + TEMPORARY).unlink(missing_ok=True)
+    state_path.with_name(STATE_FILE + TEMPORARY_SUFFIX).unlink(missing_ok=True)
     try:
         server_id, cluster_id = _decode(state_path, state_path.read_bytes())
     except FileNotFoundError:

@@ -20,9 +20,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.broker.datadir.replica_files import ReplicaFiles
 from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.util.durable_files import replace_file
 
 INVENTORY_FILE = "replicas"
 

@@ -17,8 +17,8 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.core.metadata.revision import RANDOM_BITS, Revision
+from liftbridge.util.durable_files import replace_file
 
 REVISION_FILE = "revision"
 # The maximum number of servers that are remembered.

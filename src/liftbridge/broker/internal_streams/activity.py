@@ -32,7 +32,6 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.config import ActivityConfig
-from liftbridge.broker.datadir.durable_files import replace_file
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.internal_streams.creation import (
     InternalPartitions,
@@ -48,6 +47,7 @@ from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.proto import api_pb2
+from liftbridge.util.durable_files import replace_file
 
 # In the directory of the metadata.
 POSITION_FILE = "activity"

@@ -21,12 +21,12 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-from liftbridge.broker.datadir.durable_files import replace_file, sync_directory
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import Journal, JournalError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.operations import FinishUpgrade
 from liftbridge.core.raft import Entry, EntryKind, Members, encode_members
+from liftbridge.util.durable_files import replace_file, sync_directory
 
 REFILL_FILE = "refill"
 _NEW_DIRECTORY = "metadata.new"

@@ -34,16 +34,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from liftbridge.broker.datadir.durable_files import (
-    TEMPORARY,
-    StepHook,
-    make_directory,
-    no_hook,
-    replace_file,
-    sync_directory,
-    sync_file,
-    write_all,
-)
 from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.metadata.journal_format import (
     ITEM_BYTES,
@@ -63,6 +53,16 @@ from liftbridge.broker.metadata.journal_format import (
 )
 from liftbridge.broker.metadata.journal_recovery import Recovery, read_entries
 from liftbridge.core.raft import Entry, HardState, Snapshot, SnapshotMeta
+from liftbridge.util.durable_files import (
+    TEMPORARY_SUFFIX,
+    StepHook,
+    make_directory,
+    no_hook,
+    replace_file,
+    sync_directory,
+    sync_file,
+    write_all,
+)
 
 __all__ = [
     "KEPT_JOURNALS",
@@ -169,7 +169,7 @@ class Journal:
         """
         if not cls.exists(directory):
             raise JournalError(f"{directory} holds no metadata journal")
-        for leftover in directory.glob("*" + TEMPORARY):
+        for leftover in directory.glob("*" + TEMPORARY_SUFFIX):
             leftover.unlink()
         hook("leftovers removed")
         found = Recovery(directory)

@@ -22,7 +22,6 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from liftbridge.broker.datadir.durable_files import sync_directory, sync_file
 from liftbridge.broker.metadata.journal_format import (
     JOURNAL,
     SECTOR,
@@ -39,6 +38,7 @@ from liftbridge.broker.metadata.journal_format import (
     record_bytes,
 )
 from liftbridge.core.raft import Entry, HardState, Snapshot
+from liftbridge.util.durable_files import sync_directory, sync_file
 
 logger = logging.getLogger("liftbridge.metadata")
 

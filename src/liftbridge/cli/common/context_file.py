@@ -113,7 +113,7 @@ def save(file: Path | None, contexts: Contexts) -> None:
             for name, context in sorted(contexts.contexts.items())
         },
     }
-    from liftbridge.util.private_files import replacing  # every command reads this file, and few write it
+    from liftbridge.util.durable_files import replacing  # every command reads this file, and few write it
 
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

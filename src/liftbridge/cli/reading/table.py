@@ -24,7 +24,7 @@ from liftbridge.cli.common.session import Parser, add_connection, completes, end
 from liftbridge.cli.common.values import argument, check_text, raw_bytes, start_position, stop_position, whole
 from liftbridge.cli.reading.messages import add_header_filter, headers_of
 from liftbridge.cli.reading.table_misfits import MisfitError, MisfitPolicy
-from liftbridge.util.private_files import replacing
+from liftbridge.util.durable_files import replacing
 from liftbridge.util.progress import ProgressBar
 
 if TYPE_CHECKING:

@@ -26,7 +26,6 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.config import SECRET_VARIABLES, load
-from liftbridge.broker.datadir.durable_files import make_directory
 from liftbridge.broker.obs import logs
 from liftbridge.broker.parts import ServerStartError, background
 from liftbridge.cli.common.exits import Exit
@@ -40,6 +39,7 @@ from liftbridge.cli.servers.dev_servers import (
 )
 from liftbridge.cli.servers.server import run_server, status_of
 from liftbridge.nats.embedded import EmbeddedNats
+from liftbridge.util.durable_files import make_directory
 from liftbridge.util.launcher import COMMAND, Readiness
 from liftbridge.util.processes import OWN_GROUP
 
