@@ -295,8 +295,10 @@ class AddPartitionsRequest(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[int] = ...) -> None: ...
 
 class AddPartitionsResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("warnings",)
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeStreamsRequest(_message.Message):
     __slots__ = ("streams",)
@@ -939,10 +941,12 @@ class BeginRestoreRequest(_message.Message):
     def __init__(self, definition: _Optional[bytes] = ..., restore_id: _Optional[bytes] = ...) -> None: ...
 
 class BeginRestoreResponse(_message.Message):
-    __slots__ = ("replication_factor",)
+    __slots__ = ("warnings", "replication_factor")
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
     replication_factor: int
-    def __init__(self, replication_factor: _Optional[int] = ...) -> None: ...
+    def __init__(self, warnings: _Optional[_Iterable[str]] = ..., replication_factor: _Optional[int] = ...) -> None: ...
 
 class RestoreMessagesRequest(_message.Message):
     __slots__ = ("stream", "partition", "messages", "next_offset", "restore_id", "created")

@@ -21,6 +21,7 @@ from liftbridge.broker.api.group_starts import GroupStarts
 from liftbridge.broker.api.metadata_responses import MetadataResponses, describe_partition
 from liftbridge.broker.api.open_subscriptions import OpenSubscriptions
 from liftbridge.broker.api.publish_servicer import PublishServicer
+from liftbridge.broker.api.stream_admin import warn_about_overlap
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
@@ -122,10 +123,7 @@ class ApiServicer(PublishServicer):
             )
         with trio.move_on_after(LEADERS_SECONDS):
             await self._readiness.wait(stream)
-        warnings = self._streams.answering.overlap_warnings(stream)
-        for warning in warnings:
-            logger.warning("%s", warning)
-        return api_pb2.CreateStreamResponse(warnings=warnings)
+        return api_pb2.CreateStreamResponse(warnings=warn_about_overlap(self._streams, stream))
 
     async def DeleteStream(
         self, input_message: api_pb2.DeleteStreamRequest, request: Request

@@ -15,7 +15,7 @@ from liftbridge.broker.api.explaining import Explaining
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.restoring import Restoring
 from liftbridge.broker.api.server_health import ServerHealth
-from liftbridge.broker.api.stream_admin import StreamAdmin
+from liftbridge.broker.api.stream_admin import StreamAdmin, warn_about_overlap
 from liftbridge.broker.api.stream_readers import StreamReaders
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
@@ -59,7 +59,12 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._readers = readers
         self._restoring = restoring
         self._mirrors = parts[Mirrors]
-        self._streams = streams
+        self._stream_admin = streams
+        self._streams = parts[Partitions].streams
+
+    def _overlap_warnings(self, name: str) -> list[str]:
+        stream = self._controller.state.streams.get(name)
+        return [] if stream is None else warn_about_overlap(self._streams, stream)
 
     async def Status(
         self, input_message: cluster_pb2.StatusRequest, request: Request
@@ -131,7 +136,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.AddPartitionsRequest, request: Request
     ) -> cluster_pb2.AddPartitionsResponse:
         await self._admin.add_partitions(input_message.stream, input_message.partitions)
-        return cluster_pb2.AddPartitionsResponse()
+        return cluster_pb2.AddPartitionsResponse(warnings=self._overlap_warnings(input_message.stream))
 
     async def DescribeGroups(
         self, input_message: cluster_pb2.DescribeGroupsRequest, request: Request
@@ -172,8 +177,9 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def BeginRestore(
         self, input_message: cluster_pb2.BeginRestoreRequest, request: Request
     ) -> cluster_pb2.BeginRestoreResponse:
-        replicas = await self._restoring.begin(input_message.definition, input_message.restore_id)
-        return cluster_pb2.BeginRestoreResponse(replication_factor=replicas)
+        name, replicas = await self._restoring.begin(input_message.definition, input_message.restore_id)
+        warnings = self._overlap_warnings(name)
+        return cluster_pb2.BeginRestoreResponse(replication_factor=replicas, warnings=warnings)
 
     @forwarded
     async def RestoreMessages(
@@ -194,12 +200,14 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def PromoteMirror(
         self, input_message: cluster_pb2.PromoteMirrorRequest, request: Request
     ) -> cluster_pb2.PromoteMirrorResponse:
-        return await self._mirrors.promotion.promote(input_message)
+        response = await self._mirrors.promotion.promote(input_message)
+        response.warnings.extend(self._overlap_warnings(input_message.stream))
+        return response
 
     async def EditStream(
         self, input_message: cluster_pb2.EditStreamRequest, request: Request
     ) -> cluster_pb2.EditStreamResponse:
-        return await self._streams.edit(input_message)
+        return await self._stream_admin.edit(input_message)
 
     async def ExplainMessage(
         self, input_message: cluster_pb2.ExplainMessageRequest, request: Request
@@ -214,7 +222,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def PurgeStream(
         self, input_message: cluster_pb2.PurgeStreamRequest, request: Request
     ) -> cluster_pb2.PurgeStreamResponse:
-        return cluster_pb2.PurgeStreamResponse(partitions=await self._streams.purge(input_message))
+        return cluster_pb2.PurgeStreamResponse(partitions=await self._stream_admin.purge(input_message))
 
 
 def _move_of(message: cluster_pb2.Move) -> Move:

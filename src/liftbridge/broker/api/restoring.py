@@ -177,12 +177,11 @@ class Restoring:
     def _replicas(self, definition: api_pb2.CreateStreamRequest) -> int:
         return min(definition.replicationFactor, max(1, len(self._controller.serving_brokers)))
 
-    async def begin(self, definition: bytes, restore_id: bytes = b"") -> int:
-        """Create a read-only stream without messages, instead of one whose restore has not ended. Returns its
-        replication factor. Raises MetadataError.
+    async def begin(self, definition: bytes, restore_id: bytes = b"") -> tuple[str, int]:
+        """Create an empty, read-only stream for a restore. Returns its name and its replication factor.
 
-        `restore_id` is empty for clients that end a restore in the way of the first versions. Their streams
-        replace none, and are never replaced.
+        The stream replaces one of the same name whose restore is unfinished. Old clients send no
+        `restore_id`; their streams replace no other stream and are never replaced. Raises MetadataError.
         """
         try:
             request = api_pb2.CreateStreamRequest.FromString(definition)
@@ -195,7 +194,7 @@ class Restoring:
         existing = self._controller.state.streams.get(request.name)
         if existing is not None and restore_id and is_unfinished(existing):
             if existing.stream_id in ids:
-                return replicas  # the answer was lost, and the client asks again
+                return request.name, replicas  # the client retries because the response was lost
             _logger.info("stream %s, whose restore has not ended, is replaced", shown(request.name))
             await self._delete(existing)
         subjects = subjects_of_request(request)
@@ -212,7 +211,7 @@ class Restoring:
                 is_copy=True,
             )
             if await self._is_closed_empty(stream, replaceable=bool(restore_id)):
-                return replicas
+                return request.name, replicas
             await self._delete(stream)
         raise MetadataError(
             MetadataCode.FAILED_PRECONDITION,

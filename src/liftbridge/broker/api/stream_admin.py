@@ -13,7 +13,10 @@ Tests: tests/system/server/test_server_stream_changes.py.
 
 from __future__ import annotations
 
+import logging
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import trio
@@ -25,6 +28,8 @@ from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import State
 from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.partitions.readiness import READY
+from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.queues.dead_letters import extend_retention
 from liftbridge.core.metadata.model import Stream, StreamSettings
@@ -47,6 +52,16 @@ AGAIN_SECONDS = 0.1
 # How long a call waits until other servers have applied the change.
 APPLIED_SECONDS = 2.0
 
+logger = logging.getLogger("liftbridge")
+
+
+def warn_about_overlap(streams: Streams, stream: Stream) -> list[str]:
+    """Log and return a warning if a stream shares subjects with another one, and both have `nats-acks`."""
+    warnings = streams.answering.overlap_warnings(stream)
+    for warning in warnings:
+        logger.warning("%s", warning)
+    return warnings
+
 
 @dataclass(frozen=True, slots=True)
 class _Limits:
@@ -63,7 +78,7 @@ class StreamAdmin:
     def __init__(self, parts: Parts) -> None:
         self._config = parts.config
         self._controller = parts[Metadata].controller
-        self._ask = parts[Metadata].cluster.ask_broker
+        self._ask = parts[Metadata].cluster.ask_any
         self._streams = parts[Partitions].streams
         self._pausing = parts[Partitions].pausing
         self._readiness = parts[Partitions].readiness
@@ -98,22 +113,66 @@ class StreamAdmin:
             await self._wait_applied(stream)
         in_effect = settings_in_effect(stream, partition_settings(self._config, stream))
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
-        warnings = self._streams.answering.overlap_warnings(stream) if may_overlap else []
+        warnings = warn_about_overlap(self._streams, stream) if may_overlap else []
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStream]) -> None:
-        """Let the leaders subscribe to their private subjects, before an edit makes servers publish there."""
+        """Make the leaders subscribe to their private subjects before an edit turns `nats-plain` on.
+
+        Storing "off" makes them subscribe (`partitions/plain_subjects.py`). A stored "off" does not prove
+        that they have done so, because an earlier request may have failed after storing it.
+        """
         await self._controller.refresh()
         state = self._controller.state
         state.check(operation := edit(state))
         stream = state.stream(operation.name)
+        if stream.settings.nats_plain:
+            return
         if stream.settings.nats_plain is None:
             off = StreamSettings(nats_plain=False)
             await self._controller.propose(
                 EditStream(stream.name, stream.stream_id, off, (), stream.guarantees)
             )
-            with trio.move_on_after(LEADERS_SECONDS):
-                await self._readiness.wait(stream)
+        if leaders := await self._unconfirmed_leaders(stream):
+            raise MetadataError(
+                MetadataCode.FAILED_PRECONDITION,
+                f"stream {stream.name!r} was not changed: nats-plain needs NATS subscriptions on all its "
+                f"leaders, and no confirmation came from {', '.join(leaders)} within {LEADERS_SECONDS:g} "
+                "seconds; check with `liftbridge cluster status` that these servers are running and can "
+                "reach NATS, then repeat the edit",
+            )
+
+    async def _unconfirmed_leaders(self, stream: Stream) -> list[str]:
+        """Wait until the leaders of a stream confirm their NATS subscriptions, and return those that do not.
+
+        `Readiness.wait` would not do, because it skips leaders that are unreachable. Paused and leaderless
+        partitions need no confirmation: their next leader starts with the current metadata.
+        """
+        state, confirmed = self._controller.state, set[str]()
+
+        def unconfirmed() -> dict[str, list[int]]:
+            by_leader = defaultdict(list)
+            for model in state.stream(stream.name).partitions:
+                if model.leader and not model.paused and model.leader not in confirmed:
+                    by_leader[model.leader].append(model.id)
+            return by_leader
+
+        async def ask(leader: str, partitions: list[int]) -> None:
+            request = internal_pb2.AwaitPartitions(
+                stream_id=stream.stream_id.bytes, partitions=partitions, applied=state.applied_index
+            )
+            with suppress(NoAnswerError):  # the loop below retries
+                await self._ask(leader, READY, request.SerializeToString())
+                confirmed.add(leader)
+
+        with trio.move_on_after(LEADERS_SECONDS):
+            while pending := unconfirmed():
+                async with trio.open_nursery() as nursery:
+                    for leader, partitions in pending.items():
+                        nursery.start_soon(ask, leader, partitions)
+                if unconfirmed():
+                    await trio.sleep(AGAIN_SECONDS)
+        return sorted(unconfirmed())
 
     async def _wait_applied(self, stream: Stream) -> None:
         with trio.move_on_after(APPLIED_SECONDS):

@@ -1,0 +1,101 @@
+"""`nats-plain` is turned on only after all leaders have confirmed their private subscriptions."""
+
+from __future__ import annotations
+
+import uuid
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from liftbridge.broker.api.stream_admin import StreamAdmin
+from liftbridge.broker.config import Config
+from liftbridge.broker.metadata.forwarding import UnreachableError
+from liftbridge.core.metadata.model import NO_MORE, StreamSettings
+from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+
+TURN_ON = cluster_pb2.EditStreamRequest(stream="orders", settings={"nats_plain": True})
+
+
+class EditProposedError(Exception):
+    """Ends a request at the point where it proposes the edit itself."""
+
+
+class FakeCluster:
+    """Stands in for all services. Its stream is from an earlier version, and has no value for the setting."""
+
+    def __init__(self, config):
+        self.stream = SimpleNamespace(
+            name="orders",
+            stream_id=uuid.uuid4(),
+            settings=StreamSettings(),
+            guarantees=NO_MORE,
+            partitions=[SimpleNamespace(id=n, leader=f"s{n + 1}", paused=False) for n in range(2)],
+        )
+        self.faults = {}
+        self.config = config
+        self.controller = self.cluster = self
+        self.streams = self.pausing = self.readiness = None
+        self.namespace = "liftbridge"
+        self.state = SimpleNamespace(stream=lambda _: self.stream, check=lambda _: None, applied_index=1)
+
+    def __getitem__(self, _service):
+        return self
+
+    def guarantees_of(self, _settings):
+        return NO_MORE
+
+    async def refresh(self):
+        pass
+
+    async def propose(self, operation):
+        self.stream.settings = operation.settings
+
+    async def change(self, _operation):
+        raise EditProposedError
+
+    async def ask_any(self, leader, _kind, _payload):
+        if leader in self.faults:
+            await self.faults[leader]()
+        return b""
+
+
+async def unreachable():
+    raise UnreachableError
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    monkeypatch.setattr("liftbridge.broker.api.stream_admin.check_edit_stream", lambda *_: None)
+    return FakeCluster(Config())
+
+
+@pytest.mark.parametrize("fault", [trio.sleep_forever, unreachable])
+async def test_edit_fails_until_every_leader_confirms(cluster, fault, autojump_clock):
+    admin = StreamAdmin(cluster)
+    cluster.faults["s2"] = fault
+    for _ in range(2):  # the second request finds the stored "off", and has to wait too
+        with pytest.raises(MetadataError, match=r"came from s2 within.*cluster status.*repeat") as raised:
+            await admin.edit(TURN_ON)
+        assert raised.value.code is MetadataCode.FAILED_PRECONDITION
+        assert cluster.stream.settings.nats_plain is False
+    cluster.faults.clear()
+    with pytest.raises(EditProposedError):
+        await admin.edit(TURN_ON)
+
+
+async def test_edit_continues_when_an_unreachable_leader_is_replaced(cluster, autojump_clock):
+    async def replaced():
+        cluster.stream.partitions[1].leader = "s3"
+        raise UnreachableError
+
+    cluster.faults["s2"] = replaced
+    with pytest.raises(EditProposedError):
+        await StreamAdmin(cluster).edit(TURN_ON)
+
+
+async def test_paused_partition_needs_no_confirmation(cluster, autojump_clock):
+    cluster.faults["s2"], cluster.stream.partitions[1].paused = unreachable, True
+    with pytest.raises(EditProposedError):
+        await StreamAdmin(cluster).edit(TURN_ON)
