@@ -14,6 +14,7 @@ from typing import Any
 
 from liftbridge.client._cluster.calls import SERVICE, OperatorCalls, value_of
 from liftbridge.client._cluster.streams import requested
+from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.proto import cluster_pb2
 
 
@@ -159,6 +160,7 @@ class BackupCalls(OperatorCalls):
         """
         request = cluster_pb2.BeginRestoreRequest(definition=definition, restore_id=restore_id)
         response = await self._call("BeginRestore", request, timeout)
+        log_warnings(response)
         return int(response.replication_factor)
 
     async def restore_messages(

@@ -21,6 +21,7 @@ from liftbridge.client._cluster.mirrors import MirrorCalls
 from liftbridge.client._cluster.queues import QueueCalls
 from liftbridge.client._cluster.streams import StreamCalls
 from liftbridge.client._cluster.upgrades import UpgradeCalls, UpgradeStatus, upgrade_status_of
+from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.client.errors import NotFoundError
 from liftbridge.proto import cluster_pb2
 
@@ -345,7 +346,7 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
             InvalidArgumentError: the stream has more partitions already.
         """
         request = cluster_pb2.AddPartitionsRequest(stream=stream, partitions=partitions)
-        await self._call("AddPartitions", request, timeout)
+        log_warnings(await self._call("AddPartitions", request, timeout))
         self._router.forget(stream)
 
 

@@ -58,7 +58,12 @@ def check_edited(request: cluster_pb2.EditStreamRequest, response: cluster_pb2.E
         raise UnsupportedError(StatusCode.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
 
 
-def log_warnings(response: api_pb2.CreateStreamResponse | cluster_pb2.EditStreamResponse) -> None:
+def log_warnings(
+    response: api_pb2.CreateStreamResponse
+    | cluster_pb2.EditStreamResponse
+    | cluster_pb2.AddPartitionsResponse
+    | cluster_pb2.BeginRestoreResponse,
+) -> None:
     """Log what the server has noticed about the subjects of a stream."""
     for warning in response.warnings:
         logging.getLogger("liftbridge.client").warning("%s", warning)
