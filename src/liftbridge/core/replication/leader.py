@@ -146,8 +146,6 @@ class Leader:
 
         Within a session, only answers other than `Accepted` have to be sent.
         """
-        if self.handle_move(fetch, now):
-            return Accepted(self.epoch, fetch.session, self.high_watermark)
         fence = self._fence(fetch)
         if fence is not None:
             return Fenced(self.epoch, fetch.session, fence)
@@ -161,27 +159,8 @@ class Leader:
             progress.doubted(fetch, now)
             return refused
         progress.stated(fetch, self._end, self._guarantees.synced, now)
-        progress.steady = fetch.next_offset >= self.epoch_start
         self.commit()
         return Accepted(self.epoch, fetch.session, self.high_watermark)
-
-    def handle_move(self, fetch: FetchPosition, now: float) -> bool:
-        """Accept the usual fetch position: a follower has appended records of this epoch, and everything was
-        sent to it. Returns False, without any effect, for all others. They are for `handle_fetch`."""
-        progress, end, log = self.followers.get(fetch.broker), fetch.next_offset, self._log
-        if (
-            progress is None
-            or not progress.steady
-            or fetch.session != progress.session
-            or fetch.broker_epoch != progress.broker_epoch
-            or not fetch.leader_epoch == fetch.last_epoch == self.epoch
-            or not progress.next_offset <= end <= progress.sent_offset == log.next_offset
-        ):
-            return False
-        # Retention may have removed `end`. The follower has it, and gets nothing older (`_has_forgotten`).
-        progress.moved(fetch, self._end, self._guarantees.synced, now)
-        self.commit()
-        return True
 
     def _fence(self, fetch: FetchPosition) -> Fence | None:
         if fetch.leader_epoch > self.epoch:
@@ -366,7 +345,6 @@ class Leader:
             if partition is None or partition.leader_epoch > self.epoch:
                 self.retire()
             return not self.retired
-        self._check_followers_again()
         self._broker_epochs = broker_epochs
         in_sync = self.isr.committed
         self.isr.metadata(partition, broker_epochs)
@@ -388,9 +366,3 @@ class Leader:
         """Stop leading: the first step of stepping down."""
         self.retired = True
         self._acks.close()
-        self._check_followers_again()
-
-    def _check_followers_again(self) -> None:
-        """Their next fetch positions may have to be fenced."""
-        for progress in self.followers.values():
-            progress.steady = False

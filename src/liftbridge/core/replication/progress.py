@@ -23,8 +23,6 @@ class Progress:
     Attributes:
         broker_epoch, session: those of its newest fetch position.
         verified: whether its position was compared with the leader's log and matches.
-        steady: whether it is verified, has reached the start of the epoch, and was accepted since the
-            metadata last changed.
         next_offset, synced_offset, log_start: as in its last fetch position.
         sent_offset, sent_epoch: the end of the follower's log when all sent data has arrived: its next
             offset, and the epoch of its last batch.
@@ -39,7 +37,6 @@ class Progress:
     broker_epoch: int = 0
     session: int = 0
     verified: bool = False
-    steady: bool = False
     next_offset: int = 0
     synced_offset: int = 0
     log_start: int = 0
@@ -71,7 +68,7 @@ class Progress:
     def doubted(self, fetch: FetchPosition, now: float) -> None:
         """Its log diverges from the leader's. No part of it counts until it matches."""
         self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
-        self.verified = self.steady = False
+        self.verified = False
         self.last_fetch = now
         self.followed_at = max(self.followed_at, fetch.leader_time)
         self._mark_offset = None
@@ -83,10 +80,6 @@ class Progress:
             self._mark_offset = None
         self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
         self.verified = True
-        self.moved(fetch, end, durable, now)
-
-    def moved(self, fetch: FetchPosition, end: int, durable: bool, now: float) -> None:
-        """Its log matches the leader's, as it did before in this session."""
         self.next_offset = self.synced_offset = fetch.next_offset
         if fetch.synced_offset < self.next_offset:
             self.synced_offset = fetch.synced_offset
