@@ -216,8 +216,8 @@ def test_stream_returns_complete_messages(messages, missing, longest, before):
 def test_taking_more_than_available_raises_an_error():
     stream = Stream(1, [])
     stream.add(b"abc", 0)
-    with pytest.raises(AssertionError, match="more is taken"):
+    with pytest.raises(AssertionError, match="exceeds the buffered"):
         stream.take(4)
-    with pytest.raises(AssertionError, match="more is taken"):
+    with pytest.raises(AssertionError, match="exceeds the buffered"):
         stream.take(2, 3)
     assert stream.take(3) == b"abc"

@@ -125,30 +125,22 @@ cdef struct Field:
     const uint8_t* data     # of bytes
 
 
-cdef const uint8_t* get_varint(const uint8_t* p, const uint8_t* end, uint64_t* value) noexcept nogil:
-    cdef int shift = 0
-    value[0] = 0
-    while p < end and shift < 64:
-        value[0] |= (<uint64_t> (p[0] & 0x7F)) << shift
-        if p[0] < 0x80:
-            return p + 1
-        p += 1
-        shift += 7
-    return NULL
+cdef extern from "native/shared/varint.h" nogil:
+    const uint8_t* varint_read(const uint8_t* p, const uint8_t* end, uint64_t* value)
 
 
 cdef const uint8_t* get_field(const uint8_t* p, const uint8_t* end, Field* field) noexcept nogil:
     """Read a field; returns where the next begins, NULL if this is none."""
-    cdef uint64_t tag
-    p = get_varint(p, end, &tag)
+    cdef uint64_t tag = 0
+    p = varint_read(p, end, &tag)
     if p == NULL:
         return NULL
     field.number = <uint32_t> (tag >> 3)
     field.wire = <uint32_t> (tag & 7)
     if field.wire == 0:
-        return get_varint(p, end, &field.value)
+        return varint_read(p, end, &field.value)
     if field.wire == 2:
-        p = get_varint(p, end, &field.value)
+        p = varint_read(p, end, &field.value)
         if p == NULL or field.value > <uint64_t> (end - p):
             return NULL
         field.data = p

@@ -66,6 +66,7 @@
 #include "clock.h"
 #include "crc32c.h"
 #include "grpc.h"
+#include "varint.h"
 
 #define BATCH_MAGIC 0x4C42AB0Eu
 #define BATCH_VERSION 1
@@ -111,36 +112,6 @@
 #define REPLY_ENTRY "\x0A\x05reply\x12"
 #define SUBJECT_ENTRY_LENGTH (sizeof(SUBJECT_ENTRY) - 1)
 #define REPLY_ENTRY_LENGTH (sizeof(REPLY_ENTRY) - 1)
-
-static inline size_t varint_size(uint64_t v)
-{
-    return (size_t)((63 - __builtin_clzll(v | 1)) / 7 + 1);
-}
-
-static inline uint8_t *varint_write(uint8_t *out, uint64_t v)
-{
-    while (v >= 0x80) {
-        *out++ = (uint8_t)v | 0x80;
-        v >>= 7;
-    }
-    *out++ = (uint8_t)v;
-    return out;
-}
-
-/* Returns the end of the varint, or NULL if it is not before `end` or longer than ten bytes. */
-static inline const uint8_t *varint_read(const uint8_t *p, const uint8_t *end, uint64_t *value)
-{
-    uint64_t v = 0;
-    for (int shift = 0; shift < 70 && p < end; shift += 7) {
-        uint8_t byte = *p++;
-        v |= (uint64_t)(byte & 0x7F) << shift;
-        if (byte < 0x80) {
-            *value = v;
-            return p;
-        }
-    }
-    return NULL;
-}
 
 static inline size_t field_size(size_t length) { return 1 + varint_size(length) + length; }
 

@@ -1,8 +1,9 @@
-# Gives acks to the publish calls that wait for them. Included by _wire.pyx.
-
+# Routes acks to the publish calls that wait for them.
+#
+# Uses: bytes, envelope, read_cycle, nats, routes, publish
 
 cdef class AckRouter(Sink):
-    """Gives acks from NATS to the publish calls that wait for them.
+    """The sink for all acks of a server, which passes each one to the publish call that waits for it.
 
     All inboxes of a server are `<prefix>.<slot>.<generation>`, followed by the call's own numbers. So one wildcard
     subscription is enough for all calls. When a slot is reused, the generation changes, so late acks do not reach
@@ -10,7 +11,7 @@ cdef class AckRouter(Sink):
     """
 
     cdef bytes prefix
-    cdef readonly bytes inboxes            # the common prefix
+    cdef readonly bytes inboxes  # the common prefix
     cdef list calls
     cdef list free_slots
     cdef PyObject** slots
@@ -19,7 +20,7 @@ cdef class AckRouter(Sink):
     cdef size_t waiting_count
     cdef uint64_t generation
     cdef readonly uint64_t acks_received
-    cdef readonly uint64_t acks_late       # their call has ended
+    cdef readonly uint64_t acks_late  # acks for a call that has ended
     cdef readonly uint64_t acks_malformed  # not an ack envelope
 
     def __init__(self, bytes prefix):
@@ -34,7 +35,7 @@ cdef class AckRouter(Sink):
         free(self.waiting)
 
     def open(self, owner, RouteTable table, SendBuffer upstream, bint unary=False) -> PublishCall:
-        """Return a new call with its own inbox. `close` must follow."""
+        """Return a new call with its own inbox. The caller must `close` it."""
         cdef uint64_t slot
         cdef PublishCall call
         cdef size_t capacity
@@ -72,7 +73,7 @@ cdef class AckRouter(Sink):
                 self.waiting[kept] = self.waiting[i]
                 kept += 1
         self.waiting_count = kept
-        call.owner = None  # the cycle would wait for the garbage collector
+        call.owner = None  # break the reference cycle
         self.slots[call.slot] = NULL
         self.calls[call.slot] = None
         self.free_slots.append(call.slot)
@@ -81,21 +82,21 @@ cdef class AckRouter(Sink):
         return len(self.calls) - len(self.free_slots)
 
     def lose(self, str reason) -> None:
-        """The connection for acks was lost, so no waiting message will get one."""
+        """Fail all unacked messages with `reason`, because the NATS connection for acks was lost."""
         for call in [call for call in self.calls if call is not None]:
             call.lose(reason)
 
     def refuse_larger(self, size_t limit, str reason, str doubt, str behind) -> None:
-        """NATS has refused a message larger than this, and has ignored everything after it.
+        """Fail the unacked messages larger than `limit`, after NATS refused one and ignored everything after it.
 
-        Answers the larger messages that wait for an ack. If there is one, `behind` is the answer to the later messages
-        of its call. If there are several, NATS may have accepted some, so their answers end with `doubt`.
+        If there is exactly one such message, the later messages of its call fail with the error `behind`. If there are
+        several, NATS may have accepted some of them, so `doubt` is appended to their errors.
         """
         cdef PublishCall call
         cdef list calls = [call for call in self.calls if call is not None]
         cdef size_t count = 0
         for call in calls:
-            count += call.larger(limit)
+            count += call.count_larger(limit)
         if count:
             for call in calls:
                 if count == 1:
@@ -104,8 +105,8 @@ cdef class AckRouter(Sink):
                     call.refuse_larger(limit, reason + doubt, None)
 
     def refuse_subject(self, bytes subject, str reason, str doubt) -> None:
-        """NATS has refused messages to a subject. Answer those that wait for an ack. If others were acked since the
-        last refusal, NATS may have accepted some, so the answers end with `doubt`."""
+        """Fail the unacked messages to a subject that NATS has refused. If others were acked since the last refusal,
+        NATS may have accepted some of them, so `doubt` is appended to their errors."""
         cdef PublishCall call
         cdef StreamRoute route
         cdef set concerned = set()
@@ -115,7 +116,7 @@ cdef class AckRouter(Sink):
             route.acked = False
 
     cpdef on_messages(self):
-        """Call the owners of the calls that got acks since the last time."""
+        """Send the responses of the calls that have received acks since the last invocation."""
         cdef list calls
         cdef size_t i
         cdef PublishCall call
@@ -129,7 +130,7 @@ cdef class AckRouter(Sink):
             call.touched = False
         for call in calls:
             if self.slots[call.slot] == <PyObject*> call:  # otherwise an earlier callback has ended it
-                call.tell()
+                call.send_answers()
 
     cdef int add(
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
@@ -160,52 +161,16 @@ cdef class AckRouter(Sink):
         return 0
 
 
-cdef int refusal_of(uint64_t error, const uint8_t* reason, size_t* length, const char** text) noexcept nogil:
-    """Return the PublishAsyncError code of a negative ack, and set `text` to its message.
-
-    `reason` is the text that the leader has written into the ack. It follows `text`, unless `length` becomes 0. There
-    are few codes, so the texts distinguish the causes: those in native/wire/partition.pxi for invalid messages, and
-    those in leading.py for a readonly partition.
-    """
-    if error == ACK_INCORRECT_OFFSET:
-        text[0] = "incorrect expected offset"
-        length[0] = 0
-        return ERROR_INCORRECT_OFFSET
-    if error == ACK_TOO_LARGE:
-        text[0] = "the message is larger than clustering.replication.max.bytes allows"
-        length[0] = 0
-        return ERROR_BAD_REQUEST
-    if error == ACK_ENCRYPTION:
-        text[0] = "the value could not be encrypted"
-        length[0] = 0
-        return ERROR_ENCRYPTION
-    if length[0] == 0:
-        text[0] = "the partition leader could not store the message"
-        return ERROR_UNKNOWN
-    text[0] = ""
-    if begins(reason, length[0], "the partition is readonly"):
-        return ERROR_READONLY
-    if begins(reason, length[0], "the message has ") or begins(reason, length[0], "the header ") \
-            or begins(reason, length[0], "the subject "):
-        return ERROR_BAD_REQUEST
-    text[0] = "the partition leader could not store the message: "
-    return ERROR_UNKNOWN  # a temporary error, such as a full disk: clients try again
-
-
-cdef inline bint begins(const uint8_t* data, size_t length, const char* words) noexcept nogil:
-    return length >= strlen(words) and memcmp(data, words, strlen(words)) == 0
-
-
 cdef int parse_inbox(
     const uint8_t* p, size_t length, uint64_t* slot, uint64_t* generation, uint64_t* number, uint64_t* message
 ) noexcept nogil:
-    """Parse the last two tokens of an inbox, and the numbers after them, or 0. Returns -1 if they are invalid."""
+    """Parse an inbox that ends in `<slot>.<generation>[-<number>[-<message>]]`. Returns -1 if it is invalid."""
     cdef size_t second, first
     cdef int last = cut_number(p, &length, message)
     cdef int before = cut_number(p, &length, number) if last == 1 else 0
     if last < 0 or before < 0:
         return -1
-    if before == 0:  # the only token
+    if before == 0:  # at most one number follows the generation
         number[0] = message[0] if last else 0
         message[0] = NO_NUMBER
     second = length

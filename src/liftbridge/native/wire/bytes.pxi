@@ -1,27 +1,22 @@
-# A growing buffer, the wire format of protobuf, and checks of text from peers. Included by _wire.pyx.
+# A growable byte buffer, the protobuf wire format, and validation of untrusted text.
 #
-# Functions that read return NULL or -1 for invalid data, and never read past the given end. Callers of functions that
-# write have allocated the space.
+# Readers return NULL or -1 for invalid data and never read past the given end. The `put` functions do not check the
+# capacity: the caller must have called `bytes_reserve`.
+#
+# Uses: nothing
 
-cdef struct Bytes:
-    uint8_t* data
-    size_t length
-    size_t capacity
-
-
-cdef inline void bytes_init(Bytes* b) noexcept nogil:
+cdef inline void bytes_init(ByteBuffer* b) noexcept nogil:
     b.data = NULL
     b.length = 0
     b.capacity = 0
 
 
-cdef inline void bytes_free(Bytes* b) noexcept nogil:
+cdef inline void bytes_free(ByteBuffer* b) noexcept nogil:
     free(b.data)
     bytes_init(b)
 
 
-cdef int bytes_reserve(Bytes* b, size_t more) noexcept nogil:
-    """Allocate space for `more` bytes. Returns 0, or -1 without memory."""
+cdef int bytes_reserve(ByteBuffer* b, size_t more) noexcept nogil:
     cdef size_t wanted = b.length + more
     cdef size_t capacity
     cdef uint8_t* grown
@@ -38,28 +33,26 @@ cdef int bytes_reserve(Bytes* b, size_t more) noexcept nogil:
     return 0
 
 
-cdef inline void put(Bytes* b, const void* data, size_t length) noexcept nogil:
+cdef inline void put(ByteBuffer* b, const void* data, size_t length) noexcept nogil:
     if length:
         memcpy(b.data + b.length, data, length)
         b.length += length
 
 
-cdef inline void put_byte(Bytes* b, uint8_t value) noexcept nogil:
+cdef inline void put_byte(ByteBuffer* b, uint8_t value) noexcept nogil:
     b.data[b.length] = value
     b.length += 1
 
 
-cdef object bytes_take(Bytes* b):
-    """Return the content as bytes, and empty the buffer."""
+cdef object bytes_take(ByteBuffer* b):
     cdef object taken = PyBytes_FromStringAndSize(<char*> b.data, b.length)
     bytes_clear(b)
     return taken
 
 
-cdef inline void bytes_clear(Bytes* b) noexcept nogil:
-    """Empty the buffer, and free a large one."""
+cdef inline void bytes_clear(ByteBuffer* b) noexcept nogil:
     b.length = 0
-    if b.capacity > 4 * BATCH_BYTES:
+    if b.capacity > LARGE_BUFFER:
         bytes_free(b)
 
 
@@ -68,30 +61,15 @@ cdef int out_of_memory() except -1 nogil:
         raise MemoryError("no memory for the messages of a socket read")
 
 
-cdef inline size_t varint_size(uint64_t value) noexcept nogil:
-    cdef size_t size = 1
-    while value >= 0x80:
-        value >>= 7
-        size += 1
-    return size
-
-
-cdef inline void put_varint(Bytes* b, uint64_t value) noexcept nogil:
-    cdef uint8_t* p = b.data + b.length  # with `put_byte`, the compiler would read `b` again for each byte
-    while value >= 0x80:
-        p[0] = <uint8_t> (value | 0x80)
-        p += 1
-        value >>= 7
-    p[0] = <uint8_t> value
-    b.length = p + 1 - b.data
+cdef inline void put_varint(ByteBuffer* b, uint64_t value) noexcept nogil:
+    b.length = varint_write(b.data + b.length, value) - b.data
 
 
 cdef inline size_t field_size(size_t length) noexcept nogil:
-    """Return the size of a field with a one-byte tag, or 0 if it is empty and left out."""
     return 1 + varint_size(length) + length if length else 0
 
 
-cdef inline void put_field(Bytes* b, uint8_t number, const uint8_t* data, size_t length) noexcept nogil:
+cdef inline void put_field(ByteBuffer* b, uint8_t number, const uint8_t* data, size_t length) noexcept nogil:
     if length:
         put_byte(b, (number << 3) | 2)
         put_varint(b, length)
@@ -102,41 +80,15 @@ cdef inline size_t number_size(uint64_t value) noexcept nogil:
     return 1 + varint_size(value) if value else 0
 
 
-cdef inline void put_number(Bytes* b, uint8_t number, uint64_t value) noexcept nogil:
+cdef inline void put_number(ByteBuffer* b, uint8_t number, uint64_t value) noexcept nogil:
     if value:
         put_byte(b, number << 3)
         put_varint(b, value)
 
 
-cdef inline const uint8_t* get_varint(const uint8_t* p, const uint8_t* end, uint64_t* value) noexcept nogil:
-    """Read a varint. Returns its end, or NULL if it is invalid."""
-    cdef uint64_t result = 0
-    cdef int shift = 0
-    if p < end and p[0] < 0x80:
-        value[0] = p[0]
-        return p + 1
-    while p < end and shift < 70:
-        if shift < 64:
-            result |= (<uint64_t> (p[0] & 0x7F)) << shift
-        if p[0] < 0x80:
-            value[0] = result
-            return p + 1
-        p += 1
-        shift += 7
-    return NULL
-
-
-cdef struct Field:
-    uint64_t number
-    int wire          # 0 varint, 1 fixed64, 2 length-delimited, 5 fixed32, -1 a skipped group
-    uint64_t value    # of a varint
-    const uint8_t* data
-    size_t length     # of a length-delimited field
-
-
 cdef const uint8_t* skip_group(const uint8_t* p, const uint8_t* end, uint64_t number, int depth) noexcept nogil:
     """Skip the rest of a group after its start tag. Returns NULL if it is invalid or nested too deeply."""
-    cdef Field field
+    cdef ProtoField field
     while depth:
         p = get_scalar(p, end, &field)
         if p == NULL:
@@ -150,9 +102,9 @@ cdef const uint8_t* skip_group(const uint8_t* p, const uint8_t* end, uint64_t nu
     return NULL
 
 
-cdef inline const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, Field* field) noexcept nogil:
+cdef inline const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, ProtoField* field) noexcept nogil:
     cdef uint64_t tag = 0, length = 0
-    p = get_varint(p, end, &tag)
+    p = varint_read(p, end, &tag)
     if p == NULL or tag >> 3 == 0 or tag >> 3 > 0x1FFFFFFF:
         return NULL
     field.number = tag >> 3
@@ -160,9 +112,9 @@ cdef inline const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, Fiel
     field.length = 0
     field.data = p
     if field.wire == 0:
-        return get_varint(p, end, &field.value)
+        return varint_read(p, end, &field.value)
     if field.wire == 2:
-        p = get_varint(p, end, &length)
+        p = varint_read(p, end, &length)
         if p == NULL or length > <uint64_t> (end - p):
             return NULL
         field.data = p
@@ -177,8 +129,7 @@ cdef inline const uint8_t* get_scalar(const uint8_t* p, const uint8_t* end, Fiel
     return NULL
 
 
-cdef inline const uint8_t* get_field(const uint8_t* p, const uint8_t* end, Field* field) noexcept nogil:
-    """Read a field of a message. Returns its end, or NULL if the message is invalid."""
+cdef inline const uint8_t* get_field(const uint8_t* p, const uint8_t* end, ProtoField* field) noexcept nogil:
     p = get_scalar(p, end, field)
     if p == NULL or field.wire == 4:
         return NULL
@@ -189,7 +140,6 @@ cdef inline const uint8_t* get_field(const uint8_t* p, const uint8_t* end, Field
 
 
 cdef int is_utf8(const uint8_t* p, size_t length) noexcept nogil:
-    """Return whether the bytes are valid UTF-8 (RFC 3629: no surrogates, no overlong forms)."""
     cdef const uint8_t* end = p + length
     cdef uint64_t word
     cdef uint8_t c, second
@@ -229,8 +179,6 @@ cdef int is_utf8(const uint8_t* p, size_t length) noexcept nogil:
 
 
 cdef int is_publish_subject(const uint8_t* p, size_t length, size_t limit) noexcept nogil:
-    """Return whether the bytes can be the subject in a PUB command: limited length, no white space or control
-    characters, no empty token. Wildcards are allowed, because nats-server takes them literally."""
     cdef size_t i
     cdef uint8_t bad = 0
     if length == 0 or length > limit or p[0] <= 32 or p[0] == 127 or p[0] == 46 or p[length - 1] == 46:
@@ -238,3 +186,42 @@ cdef int is_publish_subject(const uint8_t* p, size_t length, size_t limit) noexc
     for i in range(1, length):  # without branches, so that the compiler checks many bytes at a time
         bad |= (p[i] <= 32) | (p[i] == 127) | ((p[i] == 46) & (p[i - 1] == 46))
     return not bad
+
+
+cdef inline int get_decimal(const uint8_t* p, size_t length, uint64_t* value) noexcept nogil:
+    cdef uint64_t result = 0
+    cdef size_t i
+    if length == 0 or length > 18:
+        return -1
+    for i in range(length):
+        if p[i] < 48 or p[i] > 57:
+            return -1
+        result = result * 10 + (p[i] - 48)
+    value[0] = result
+    return 0
+
+
+cdef inline size_t decimal_size(uint64_t value) noexcept nogil:
+    cdef size_t size = 1
+    while value >= 10:
+        value //= 10
+        size += 1
+    return size
+
+
+cdef inline void put_decimal(ByteBuffer* b, size_t value) noexcept nogil:
+    cdef uint8_t digits[20]
+    cdef int count = 0
+    while True:
+        digits[count] = <uint8_t> (48 + value % 10)
+        count += 1
+        value //= 10
+        if value == 0:
+            break
+    while count:
+        count -= 1
+        put_byte(b, digits[count])
+
+
+cdef inline bint bytes_equal(const void* data, size_t length, const void* other, size_t other_length) noexcept nogil:
+    return length == other_length and memcmp(data, other, length) == 0

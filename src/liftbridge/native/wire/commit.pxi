@@ -1,4 +1,4 @@
-# Appends the batches of a leader, commits them, and sends their acks. Included by _wire.pyx.
+# Appends the batches of a leader, commits them, and sends their acks.
 #
 # With many partitions, nearly every message is a batch of its own, so this is in C. Everything that is rare, such as
 # errors and changes of the leadership, is in `LeaderRole` (broker/partitions/leading.py).
@@ -8,43 +8,39 @@
 # - Only `commit` sends positive acks and moves the high watermark of a leader. It sends an ack only when its ack policy
 #   and the sync policy are satisfied.
 # - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before the acks leave.
+#
+# Uses: partition, progress
 
 cdef enum:
-    # The maximum size of the acks of one partition that wait. Beyond it, the role pauses reads or refuses them.
-    MOST_WAITING_ACKS = 33554432
+    # The maximum size of a partition's pending acks. Beyond it, the leader role pauses reading or sends negative acks.
+    MAX_PENDING_ACK_BYTES = 33554432
 
 
 @cython.final
 cdef class Committer:
-    """The owner of the sink of one leadership.
+    """The data path of a partition leader: it owns the sink, appends its batches, commits them and releases acks.
 
     Arguments:
         role: the `LeaderRole`.
         replica: its `ReplicaLog`, with an open log.
-
-    Attributes:
-        sink: the source of batches.
-        followers: the other replicas. None without any.
-        ended: whether messages are stored no more.
-        refused_batches: how many batches in a row could not be written.
     """
 
     cdef object role
     cdef ReplicaProgress replica
     cdef Appender log
     cdef readonly PartitionSink sink
-    cdef public object followers
-    cdef public bint ended
-    cdef public uint64_t refused_batches
+    cdef public object followers  # the other replicas, or None if there are none
+    cdef public bint ended  # whether this leader has stopped storing messages
+    cdef public uint64_t refused_batches  # how many batches in a row could not be written
     cdef bint batch_waits
     cdef object space, ingest, acks, clock
-    # What follows from the metadata, and the objects from which it was read:
+    # The metadata objects that were last read, and the values derived from them.
     cdef object model, stream
     cdef uint64_t epoch
     cdef bint enough_in_sync
     # One batch at a time is timed, from the read that brought it until its last ack is released.
     cdef Histogram ack_latency
-    cdef int64_t timed_end  # the offset after it, or 0 without one
+    cdef int64_t timed_end  # the offset after the timed batch, or 0 if none is being timed
     cdef double timed_since
     cdef bint timed_commit  # whether some of its acks wait for the commit
 
@@ -63,7 +59,7 @@ cdef class Committer:
         return self.sink
 
     cdef inline int read_metadata(self) except -1:
-        """Metadata is immutable, so it has changed only if the replica has other objects."""
+        """Refresh the values derived from metadata. Metadata is immutable, so comparing identities detects a change."""
         cdef ReplicaProgress replica = self.replica
         if replica.model is not self.model or replica.stream is not self.stream:
             self.epoch = replica.model.leader_epoch
@@ -105,7 +101,7 @@ cdef class Committer:
         if self.ended:
             return 0
         if not count:
-            if sink.has_acks():  # perhaps for messages that are stored already
+            if sink.has_acks():  # acks for duplicates of messages that are already stored
                 self.commit_stored()
             return 0
         if self.space is not None and self.space.problem is not None:
@@ -130,12 +126,12 @@ cdef class Committer:
         if not replica.acks_need_sync:
             self.commit(end)
         replica.request_sync_of(self.log)
-        if sink.leader_acks.data.length + sink.commit_acks.data.length > MOST_WAITING_ACKS:
+        if sink.leader_acks.data.length + sink.commit_acks.data.length > MAX_PENDING_ACK_BYTES:
             self.role.bound_waiting_acks(self.enough_in_sync)
         return 0
 
     cpdef int note_appended(self, int64_t count, size) except -1:
-        """Count so many messages and bytes that were appended at `active_at`, and offer them to the followers."""
+        """Count the messages and bytes that were appended at `active_at`, and notify the followers."""
         if count:
             self.replica.stored.add(count, size, self.replica.active_at)
         if self.followers is not None:
@@ -145,20 +141,20 @@ cdef class Committer:
         return 0
 
     cpdef int commit_stored(self) except -1:
-        """Commit what this replica has stored according to the sync policy, and have the rest synced."""
+        """Commit what this replica has stored according to the sync policy, and request a sync of the rest."""
         self.commit(self.log.synced_offset if self.replica.acks_need_sync else self.log.next_offset())
         if self.log.synced_offset < self.log.next_offset():
             self.replica.request_sync_of(self.log)
         return 0
 
     def synced(self, int64_t offset) -> None:
-        """Commit what is on disk, if the sync policy demands that."""
+        """Commit the messages below `offset` after a sync, if the sync policy makes acks wait for syncs."""
         if self.replica.acks_need_sync:
             self.commit(offset)
 
     cpdef int commit(self, int64_t offset) except -1:
-        """Commit what the replicas allow, after this replica has stored everything below `offset` as durably as the
-        sync policy demands."""
+        """Advance the high watermark as far as the ISR allows, and release acks. This replica has stored everything
+        below `offset` as durably as the sync policy requires."""
         cdef int64_t high_watermark = self.replica.high_watermark
         if self.followers is not None:
             limits = self.followers.commit()
@@ -183,6 +179,6 @@ cdef class Committer:
         return 0
 
     def refuse_waiting(self) -> None:
-        """Turn all acks that wait into negative ones, with the reason of the sink."""
+        """Replace all pending acks with negative acks that carry the sink's `reason`."""
         self.timed_end = 0
         self.sink.refuse_waiting(self.clock())

@@ -1,29 +1,18 @@
-# The delay of a job: the headers Liftbridge-Deliver-At and Liftbridge-Delay (proto/queue.proto). Included by _wire.pyx.
+# The delay of a job: the headers Liftbridge-Deliver-At and Liftbridge-Delay (proto/queue.proto).
 #
-# Publishes are checked against the retention with the same code that later tells a queue when the job is due.
-
-cdef enum:
-    DELAY_BAD = -1
-    MAX_DELAY_BYTES = 40
-    DELIVER_AT_HEADER = 1
-    DELAY_HEADER = 2
-    EXPIRY_HEADER = 3
+# The same code checks a publish against the stream's retention and later computes when the job is due.
+#
+# Uses: bytes, ttl
 
 cdef int64_t ONE_SECOND = 1000000000
-# The year 2255. A number of milliseconds is above it, and is refused instead of waiting for ever.
+# The year 2255. A time given in milliseconds by mistake exceeds this limit, so it is rejected rather than never due.
 cdef int64_t LATEST_SECONDS = 9000000000
 cdef int64_t LATEST_DUE = LATEST_SECONDS * ONE_SECOND
 
-cdef struct Delay:
-    int64_t delay  # ns from the timestamp of the message; 0 if it is due, or if a header is invalid
-    int64_t ttl    # as `parse_ttl` returns it
-
-
-cdef int timing_header(const Field* entry, Field* value) noexcept nogil:
-    """Return which of the three headers an entry of a headers map is, or 0."""
+cdef int timing_header(const ProtoField* entry, ProtoField* value) noexcept nogil:
     cdef const uint8_t* p = entry.data
     cdef const uint8_t* end = p + entry.length
-    cdef Field field
+    cdef ProtoField field
     cdef int kind = 0
     value.data, value.length = p, 0
     while p < end:
@@ -49,16 +38,16 @@ cdef inline bint is_blank(uint8_t byte) noexcept nogil:
 
 
 cdef inline const uint8_t* strip_blanks(const uint8_t** p, const uint8_t* end) noexcept nogil:
-    """Move `p` past white space, and return the end without it."""
+    """Advance `p` past leading white space, and return the end without trailing white space."""
     while p[0] < end and is_blank(p[0][0]):
         p[0] += 1
-    while p[0] < end and is_blank(end[-1]):
+    while p[0] < end and is_blank((end - 1)[0]):
         end -= 1
     return end
 
 
 cdef int64_t read_digits(const uint8_t** p, const uint8_t* end, int least, int most) noexcept nogil:
-    """Return the number at `p`, and move `p` after it. -1 if it has too few digits."""
+    """Parse the decimal number at `p` and advance `p` past it. Returns -1 if it has fewer than `least` digits."""
     cdef int64_t number = 0
     cdef int count = 0
     while count < most and p[0] < end and 48 <= p[0][0] <= 57:
@@ -69,7 +58,7 @@ cdef int64_t read_digits(const uint8_t** p, const uint8_t* end, int least, int m
 
 
 cdef int64_t read_fraction(const uint8_t** p, const uint8_t* end) noexcept nogil:
-    """Return the ns of the digits after a decimal point, and move `p` after them."""
+    """Parse the digits after a decimal point as ns, and advance `p` past them."""
     cdef int64_t total = 0, scale = ONE_SECOND
     while p[0] < end and 48 <= p[0][0] <= 57:
         scale //= 10
@@ -79,7 +68,7 @@ cdef int64_t read_fraction(const uint8_t** p, const uint8_t* end) noexcept nogil
 
 
 cdef int64_t parse_seconds(const uint8_t* p, const uint8_t* end) noexcept nogil:
-    """Return the ns of a decimal number of seconds, or DELAY_BAD. Beyond LATEST_DUE, the result is not exact."""
+    """Convert a decimal number of seconds to ns, or return DELAY_BAD. Results beyond LATEST_DUE are not exact."""
     cdef int64_t seconds = read_digits(&p, end, 1, 10), fraction = 0
     if p < end and p[0] == c".":
         p += 1
@@ -90,7 +79,7 @@ cdef int64_t parse_seconds(const uint8_t* p, const uint8_t* end) noexcept nogil:
 
 
 cdef int64_t read_two_digits(const uint8_t** p, const uint8_t* end, const char* separators) noexcept nogil:
-    """Return the two digits after one of some separators, or -1."""
+    """Parse one of `separators` followed by two digits. Returns the number, or -1."""
     if p[0] == end or memchr(separators, p[0][0], strlen(separators)) == NULL:
         return -1
     p[0] += 1
@@ -105,7 +94,7 @@ cdef int64_t days_before(int64_t year, int64_t month) noexcept nogil:
 
 
 cdef int64_t parse_rfc_3339(const uint8_t* p, const uint8_t* end) noexcept nogil:
-    """Return a time as `parse_seconds` does. One before 1970 is 0."""
+    """Convert an RFC 3339 time to ns since 1970, or return DELAY_BAD. Earlier times become 0."""
     cdef int64_t year = read_digits(&p, end, 4, 4)
     cdef int64_t month = read_two_digits(&p, end, b"-")
     cdef int64_t day = read_two_digits(&p, end, b"-")
@@ -144,7 +133,7 @@ cdef int64_t parse_deliver_at(const uint8_t* p, size_t length) noexcept nogil:
 
 
 cdef bint is_no_delay(const uint8_t* p, const uint8_t* end) noexcept nogil:
-    """Return whether a duration is zero or negative, as one that a publisher has computed may be."""
+    """Return whether a duration is zero or negative, which is normal for a delay that a publisher computed."""
     cdef uint8_t highest = c"9" if p < end and p[0] == c"-" else c"0"
     if p < end and (p[0] == c"-" or p[0] == c"+"):
         p += 1
@@ -178,11 +167,9 @@ def delay_of(bytes value not None) -> int:
     return parse_delay(<const uint8_t*> PyBytes_AS_STRING(value), len(value))
 
 
-cdef Delay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int64_t now) noexcept nogil:
-    """Return the delay of an encoded message whose headers are the field `number`. `now` is its timestamp, or 0 for
-    the current time."""
-    cdef Delay found
-    cdef Field field, value
+cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int64_t now) noexcept nogil:
+    cdef JobDelay found
+    cdef ProtoField field, value
     cdef timespec current
     cdef int64_t at = 0
     cdef int kind
@@ -206,8 +193,7 @@ cdef Delay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int
     return found
 
 
-cdef bytes refusal_of_delay(Delay found, bytes stream, int64_t retention):
-    """Return why a delayed message would be removed before it is due, or None."""
+cdef bytes refusal_of_delay(JobDelay found, bytes stream, int64_t retention):
     cdef str name
     if 0 < found.ttl <= found.delay:
         return (
@@ -225,27 +211,16 @@ cdef bytes refusal_of_delay(Delay found, bytes stream, int64_t retention):
 
 
 def delay_refusal(bytes message not None, bytes stream not None, int64_t retention) -> str:
-    """Return why a serialized Message may not be published to a stream with this retention in ns, or ""."""
+    """Check the delay of a serialized Message against a stream's retention (ns). Returns an error message, or ""."""
     cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(message)
     return (refusal_of_delay(find_delay(p, p + len(message), 9, 0), stream, retention) or b"").decode()
 
 
 @cython.final
 cdef class StoredDelays:
-    """The longest delay that a partition has stored recently, for the health report. Times are in ns.
+    """The longest delay that a partition has stored recently, for the health report. Times are in ns."""
 
-    Attributes:
-        longest, offset: of that message.
-        until: when it is due, or a day after it was stored if that is earlier.
-        expiring_until: the same for the last message that expires before it is due.
-    """
-
-    cdef readonly int64_t longest
-    cdef readonly int64_t offset
-    cdef readonly int64_t until
-    cdef readonly int64_t expiring_until
-
-    cdef void note(self, Delay found, int64_t offset, int64_t now) noexcept nogil:
+    cdef void note(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
         cdef int64_t until = now + min(found.delay, 86400 * ONE_SECOND)
         if 0 < found.ttl <= found.delay:
             self.expiring_until = max(self.expiring_until, until)

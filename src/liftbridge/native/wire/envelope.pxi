@@ -1,38 +1,17 @@
-# Envelopes mark a NATS payload as a publish or an ack. Included by _wire.pyx.
+# Envelopes, which mark a NATS payload as a publish or an ack, and the producer numbers that a publish carries.
 #
-# A payload that fails a check is no error. It is a plain message, and stored unchanged.
+# An envelope starts with the magic B9 0E 43 B4, version 0, the header length, flags, the type, and a CRC-32C if flag
+# bit 0 is set. A payload that is not a valid envelope is a plain message and is stored unchanged.
+#
+# Uses: bytes, ttl
 
-cdef struct Envelope:
-    int64_t expected_offset
-    const uint8_t* key
-    Py_ssize_t key_length       # -1 = none
-    const uint8_t* value
-    size_t value_length
-    const uint8_t* inbox
-    size_t inbox_length
-    const uint8_t* correlation
-    size_t correlation_length
-    int64_t policy
-    uint32_t headers            # how many there are
-    int headers_refused         # a name is too long, or there are too many
-    int64_t ttl                 # ns, or TTL_NONE or TTL_BAD
-    bint json                   # whether the publisher gets acks in the form of JetStream
-    const uint8_t* stream       # to which the message was published
-    size_t stream_length
-    bint relayed                # whether a server has published it for a gRPC client: only servers name the subject
-    Numbered numbered
-    const uint8_t* mark         # of a copy (wire_direct.pxi), or NULL
-
-
-cdef int header_is(const uint8_t* name, size_t length, const char* reserved, size_t reserved_length) noexcept nogil:
-    return length == reserved_length and memcmp(name, reserved, length) == 0
+MAGIC[:] = [0xB9, 0x0E, 0x43, 0xB4]
 
 
 cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil:
-    """Return whether protobuf can decode the bytes as an entry of a headers map."""
     cdef const uint8_t* p = data
     cdef const uint8_t* end = data + length
-    cdef Field field
+    cdef ProtoField field
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL or (field.number == 1 and field.wire == 2 and not is_utf8(field.data, field.length)):
@@ -40,16 +19,16 @@ cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil:
     return 1
 
 
-cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, Bytes* headers) noexcept nogil:
+cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
     """Check an entry of the headers map, and copy it to `headers` as field 9. The server sets `subject` and `reply`
-    itself, so these are skipped. Returns -1 if it is invalid, -2 without memory."""
+    itself, so these are skipped. Returns -1 if it is invalid, -2 if out of memory."""
     cdef const uint8_t* p = data
     cdef const uint8_t* end = data + length
     cdef const uint8_t* name = data
     cdef size_t name_length = 0
     cdef const uint8_t* value = data
     cdef size_t value_length = 0
-    cdef Field field
+    cdef ProtoField field
     while p < end:
         p = get_field(p, end, &field)
         if p == NULL:
@@ -68,7 +47,7 @@ cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, B
         return 0
     if is_ttl_header(name, name_length):
         envelope.ttl = parse_ttl(value, value_length)
-    if header_is(name, name_length, b"subject", 7) or header_is(name, name_length, b"reply", 5):
+    if bytes_equal(name, name_length, b"subject", 7) or bytes_equal(name, name_length, b"reply", 5):
         return 0
     if bytes_reserve(headers, 1 + 10 + length) < 0:
         return -2
@@ -78,10 +57,9 @@ cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, B
     return 0
 
 
-cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Bytes* headers) noexcept nogil:
-    """Decode the `Message` of a publish envelope. Returns 0, -1 if it is invalid, or -2 without memory."""
+cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
     cdef const uint8_t* end = p + length
-    cdef Field field
+    cdef ProtoField field
     cdef int status
     envelope.expected_offset = 0
     envelope.key = NULL
@@ -101,7 +79,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
     envelope.stream_length = 0
     envelope.relayed = False
     envelope.mark = NULL
-    memset(&envelope.numbered, 0, sizeof(Numbered))
+    memset(&envelope.numbered, 0, sizeof(ProducerNumber))
     headers.length = 0
     while p < end:
         p = get_field(p, end, &field)
@@ -151,8 +129,6 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
 
 
 cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t kind) noexcept nogil:
-    """Return the protobuf in an envelope of type `kind`, or NULL if the data is not one: too short, wrong magic,
-    version, type, header length or CRC."""
     cdef size_t header
     cdef uint32_t crc
     if length < ENVELOPE_HEADER or memcmp(data, MAGIC, 4) != 0 or data[4] != 0 or data[7] != kind:
@@ -181,3 +157,39 @@ def decode_ack_envelope(data: bytes):
 def encode_publish_envelope(message: bytes) -> bytes:
     """Return a publish envelope (type 0, no CRC) with a serialized `Message`."""
     return b"\xb9\x0e\x43\xb4\x00\x08\x00\x00" + message
+
+
+cdef void get_numbered(const ProtoField* field, ProducerNumber* numbered) noexcept nogil:
+    if field.number == PRODUCER_FIELD and field.wire == 1:
+        memcpy(&numbered.producer, field.data, 8)
+    elif field.number == PRODUCER_FIELD + 1 and field.wire == 1:
+        memcpy(&numbered.number, field.data, 8)
+    elif field.number == PRODUCER_FIELD + 2 and field.wire == 5:
+        memcpy(&numbered.unacked, field.data, 4)
+    elif field.number == PRODUCER_FIELD + 3 and field.wire == 5:
+        memcpy(&numbered.age, field.data, 4)
+
+
+cdef inline size_t numbered_size(const ProducerNumber* numbered) noexcept nogil:
+    if not numbered.producer:
+        return 0
+    return 2 * (2 + 8) + (2 + 4 if numbered.unacked else 0) + (2 + 4 if numbered.age else 0)
+
+
+cdef inline void put_numbered(ByteBuffer* b, const ProducerNumber* numbered) noexcept nogil:
+    if numbered.producer:
+        put_varint(b, (PRODUCER_FIELD << 3) | 1)
+        put(b, <const uint8_t*> &numbered.producer, 8)
+        put_varint(b, ((PRODUCER_FIELD + 1) << 3) | 1)
+        put(b, <const uint8_t*> &numbered.number, 8)
+        if numbered.unacked:
+            put_varint(b, ((PRODUCER_FIELD + 2) << 3) | 5)
+            put(b, <const uint8_t*> &numbered.unacked, 4)
+        if numbered.age:
+            put_varint(b, ((PRODUCER_FIELD + 3) << 3) | 5)
+            put(b, <const uint8_t*> &numbered.age, 4)
+
+
+cdef inline uint64_t number_place(const ProducerNumber* numbered) noexcept nogil:
+    cdef uint64_t number = numbered.number & ((<uint64_t> 1 << NUMBER_BITS) - 1)
+    return number | <uint64_t> min(numbered.unacked, MAX_UNACKED) << NUMBER_BITS

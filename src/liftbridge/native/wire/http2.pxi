@@ -1,15 +1,15 @@
-# Cuts the bytes of an HTTP/2 client into frames, and gives DATA frames to their calls. Included by _wire.pyx.
+# HTTP/2 at the connection level: framing, flow control, and the delivery of DATA frames to their streams.
 #
-# gRPC libraries send each message in its own DATA frame. In Python, each would cost several function calls. So this
-# handles usual frames: DATA with at least one byte, for an open stream, within both windows, and not the last of its
-# stream. It returns all others to net/rpc/connection.py, which also refuses invalid ones. It also recognises a unary call
-# that arrives as a whole, which may need no stream, and lets `Flow` take the control frames that follow each response.
+# gRPC libraries send each message in its own DATA frame, which would cost several function calls in Python. This part
+# handles the common frames: nonempty DATA for an open stream, within both windows, that does not end the stream. All
+# other frames go to net/rpc/connection.py, which also rejects invalid ones. A unary call that arrives in one piece is
+# recognised, since it may need no stream object, and `Flow` handles the control frames that follow each response.
 #
-# The GIL is not released. 64 KiB take some microseconds, and getting the GIL again may take longer.
+# The GIL is not released: 64 KiB take a few microseconds, and reacquiring the GIL may take longer.
+#
+# Uses: bytes, grpc, read_cycle
 
 cdef enum:
-    FRAME_HEADER = 9
-    FRAME_DATA = 0
     FRAME_HEADERS = 1
     FRAME_PING = 6
     FRAME_WINDOW_UPDATE = 8
@@ -18,41 +18,91 @@ cdef enum:
     FLAG_END_HEADERS = 0x4
     FLAG_PADDED = 0x8
     MAX_STREAM_ID = 0x7FFFFFFF
-    SMALLEST_WINDOW = 65535  # that a stream may have here
-    # The maximum size of an empty buffer. Thousands of idle streams may have one.
-    KEPT_BUFFER = 4096
-
+    SMALLEST_WINDOW = 65535  # the smallest receive window that this server gives a stream
+    # The minimum size of a window update from a client that receives a lot of data.
+    TYPICAL_WINDOW_UPDATE = 2048
+    MAX_WINDOW = 0x7FFFFFFF
 
 cdef inline size_t frame_length(const uint8_t* header) noexcept:
     return (<size_t> header[0] << 16) | (<size_t> header[1] << 8) | header[2]
 
 
+cdef inline void put_frame_header(
+    uint8_t* out, size_t length, uint8_t kind, uint8_t flags, uint32_t stream_id,
+) noexcept:
+    out[0] = <uint8_t> (length >> 16)
+    out[1] = <uint8_t> (length >> 8)
+    out[2] = <uint8_t> length
+    out[3] = kind
+    out[4] = flags
+    out[5] = <uint8_t> ((stream_id >> 24) & 0x7F)
+    out[6] = <uint8_t> (stream_id >> 16)
+    out[7] = <uint8_t> (stream_id >> 8)
+    out[8] = <uint8_t> stream_id
+
+
+cdef uint8_t* put_frame(uint8_t* p, bytes payload, uint8_t kind, uint8_t flags, uint32_t stream_id) noexcept:
+    """Write a frame, and return its end."""
+    put_frame_header(p, len(payload), kind, flags, stream_id)
+    memcpy(p + FRAME_HEADER, PyBytes_AS_STRING(payload), len(payload))
+    return p + FRAME_HEADER + len(payload)
+
+
+cdef bytes window_update(uint32_t stream_id, int64_t increment):
+    cdef uint8_t frame[13]
+    put_frame_header(frame, 4, FRAME_WINDOW_UPDATE, 0, stream_id)
+    frame[9] = <uint8_t> (increment >> 24)
+    frame[10] = <uint8_t> (increment >> 16)
+    frame[11] = <uint8_t> (increment >> 8)
+    frame[12] = <uint8_t> increment
+    return frame[:13]
+
+
+cdef bytes cut_into_frames(uint32_t stream_id, const uint8_t* data, size_t size, size_t max_frame_size):
+    cdef size_t frames, length, done = 0
+    cdef uint8_t* out
+    cdef object result
+    assert 0 < max_frame_size < 16777216, f"invalid HTTP/2 frame size: {max_frame_size}"
+    assert size > 0, "the data must not be empty"
+    frames = (size + max_frame_size - 1) // max_frame_size
+    result = PyBytes_FromStringAndSize(NULL, size + FRAME_HEADER * frames)
+    out = <uint8_t*> PyBytes_AS_STRING(result)
+    while done < size:
+        length = size - done
+        if length > max_frame_size:
+            length = max_frame_size
+        put_frame_header(out, length, FRAME_DATA, 0, stream_id)
+        memcpy(out + FRAME_HEADER, data + done, length)
+        out += FRAME_HEADER + length
+        done += length
+    return result
+
+
+def data_frames(uint32_t stream_id, data, size_t max_frame_size) -> bytes:
+    """Split data into HTTP/2 DATA frames with at most `max_frame_size` bytes of payload each.
+
+    `data` is any bytes-like object of at least one byte. The END_STREAM flag is not set.
+    """
+    cdef Py_buffer view
+    PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
+    try:
+        return cut_into_frames(stream_id, <const uint8_t*> view.buf, view.len, max_frame_size)
+    finally:
+        PyBuffer_Release(&view)
+
+
 cdef class InboundStream:
-    """The requests of one call that its handler has not read yet, and the receive window.
+    """The receive buffer and receive window of one HTTP/2 stream.
 
     Subclasses define `on_data`. `RequestReader` calls it for each stream that got data, before it handles later frames.
-
-    Attributes:
-        ended: the client has sent everything.
-        finished: nobody reads the rest.
-        receive_window: how many bytes the client may send.
-        waiting: how many bytes were received and not read.
     """
-
-    cdef public bint ended
-    cdef public bint finished
-    cdef public int64_t receive_window
-    cdef Bytes inbound
-    cdef size_t start
-    cdef size_t fresh
-    cdef size_t padding
-    cdef bint touched
 
     def __dealloc__(self):
         bytes_free(&self.inbound)
 
     @property
     def waiting(self) -> int:
+        """The number of received bytes that have not been read."""
         return self.inbound.length - self.start
 
     cdef int append(self, const uint8_t* data, size_t size, size_t padding) except -1:
@@ -101,20 +151,20 @@ cdef class InboundStream:
         return PyBytes_FromStringAndSize(<char*> p + GRPC_PREFIX, size)
 
     def whole(self, size_t max_message):
-        """Return `whole_messages` of the waiting bytes."""
-        cdef Whole found
+        """Apply `whole_messages` to the buffered bytes."""
+        cdef MessageScan found
         find_whole(self.inbound.data + self.start, self.inbound.length - self.start, max_message, &found)
         return found.end, found.flag, found.length
 
     def peek(self, size_t size) -> bytes:
         """Return the first `size` bytes, and do not remove them."""
-        assert size <= self.inbound.length - self.start, "more is wanted than has arrived"
+        assert size <= self.inbound.length - self.start, "size exceeds the buffered bytes"
         return PyBytes_FromStringAndSize(<char*> self.inbound.data + self.start, size)
 
     def take(self, size_t size, size_t skipped=0) -> bytes:
         """Remove the first `size` bytes, and return them without the first `skipped` ones."""
         cdef object taken
-        assert skipped <= size <= self.inbound.length - self.start, "more is taken than has arrived"
+        assert skipped <= size <= self.inbound.length - self.start, "size exceeds the buffered bytes"
         if size == skipped:
             taken = b""
         else:
@@ -122,7 +172,7 @@ cdef class InboundStream:
         self.start += size
         if self.start == self.inbound.length:
             self.start = self.inbound.length = 0
-            if self.inbound.capacity > KEPT_BUFFER:
+            if self.inbound.capacity > IDLE_BUFFER_BYTES:
                 bytes_free(&self.inbound)
         return taken
 
@@ -138,37 +188,12 @@ cdef class InboundStream:
 
 
 cdef class RequestReader:
-    """Cuts the bytes of a client into frames, and handles most DATA frames itself.
+    """The HTTP/2 frame parser of one client connection. It handles most DATA frames itself.
 
     Arguments:
-        streams: the `InboundStreams` by id. The owner changes them.
-        max_frame_size: in bytes.
-        too_long: called with the length of a longer frame. It must raise.
-
-    Attributes:
-        window: how many bytes the client may send on the connection.
-        in_header_block: set by the owner while only CONTINUATION frames may follow.
-        progress: whether the last call of `frames` has completed a frame.
-        pending: whether there is an incomplete frame.
-        on_whole_call: if set, it gets the stream id, the header block and the message of a unary request that has
-            arrived in two plain frames. It handles the first frame, and returns whether it has handled the second one.
+        streams: the open `InboundStream` objects by id, maintained by the caller.
+        too_long: called with the length of a frame that exceeds `max_frame_size`. It must raise.
     """
-
-    cdef dict streams
-    cdef Flow flow
-    cdef size_t max_frame_size
-    cdef object too_long
-    cdef Bytes rest
-    cdef object received     # a memoryview of the last read
-    cdef size_t taken        # how many of its bytes were moved to `rest`
-    cdef const uint8_t* p    # the bytes that are being cut: `rest` or `received`
-    cdef size_t size
-    cdef size_t position
-    cdef list touched
-    cdef public int64_t window
-    cdef public bint in_header_block
-    cdef readonly bint progress
-    cdef public object on_whole_call
 
     def __cinit__(self, dict streams, size_t max_frame_size, int64_t window, too_long):
         self.streams = streams
@@ -182,11 +207,12 @@ cdef class RequestReader:
 
     @property
     def pending(self) -> bool:
+        """Whether an incomplete frame is buffered."""
         return self.rest.length > 0
 
     def frames(self, received):
         """Iterate over the frames that `received` completes, as (type, flags, stream id, payload), without handled DATA
-        frames. The caller has to use up the iterator."""
+        frames. The caller must exhaust the iterator."""
         cdef Py_buffer* view
         cdef size_t length
         self.received = memoryview(received)
@@ -247,8 +273,9 @@ cdef class RequestReader:
                 if stream is not None and self.put_data(stream, p[4], p + FRAME_HEADER, length):
                     continue
             self.notify_streams()
-            if not stream_id and self.flow is not None and not self.in_header_block and self.flow.take_receipt(p):
-                continue
+            if not stream_id and self.flow is not None and not self.in_header_block:
+                if self.flow.handle_control_frame(p):
+                    continue
             if p[3] == FRAME_HEADERS and p[4] == FLAG_END_HEADERS and self.take_whole_call(p, length, stream_id):
                 known, stream = 0, None
                 continue
@@ -280,7 +307,8 @@ cdef class RequestReader:
         return True
 
     cdef int put_data(self, InboundStream stream, uint8_t flags, const uint8_t* data, size_t length) except -1:
-        """Give a stream the payload of a DATA frame. Returns 0 without any effect if the frame is unusual."""
+        """Append the payload of a DATA frame to a stream. Returns 0, with no effect, if Python has to
+        handle the frame."""
         cdef size_t size = length
         if flags & FLAG_PADDED:
             if length == 0 or data[0] >= length:
@@ -300,7 +328,7 @@ cdef class RequestReader:
         return 1
 
     cdef int notify_streams(self) except -1:
-        """Call the streams that got data."""
+        """Call `on_data` of each stream that received data."""
         cdef InboundStream stream
         cdef list touched
         if self.touched:
@@ -316,9 +344,105 @@ cdef class RequestReader:
             if bytes_reserve(&self.rest, left) < 0:
                 raise MemoryError("no memory for what a client sends")
             put(&self.rest, self.p + self.position, left)
-        if not self.rest.length and self.rest.capacity > KEPT_BUFFER:
+        if not self.rest.length and self.rest.capacity > IDLE_BUFFER_BYTES:
             bytes_free(&self.rest)
         self.received = None
         self.p = NULL
         self.size = self.position = 0
         return 0
+
+
+cdef class Flow:
+    """The flow-control windows of one connection."""
+
+    def __init__(
+        self, SendBuffer writer not None, RequestReader reader not None, Account account not None, *,
+        int64_t send_window, size_t frame_size, int64_t max_partial_bytes,
+    ):
+        self.writer = writer
+        self.reader = reader
+        reader.flow = self
+        self.account = account
+        writer.charge(account)
+        self.send_window = send_window
+        self.frame_size = frame_size
+        self.max_partial_bytes = max_partial_bytes
+        self.full_window = reader.window
+
+    cpdef int64_t send_room(self) noexcept:
+        """Return how many bytes of DATA may be written now: the minimum of window and buffer."""
+        cdef int64_t room = self.account.write_room(self.writer.queued)
+        return room if room < self.send_window else self.send_window
+
+    cpdef bint hold(self, int64_t change) noexcept:
+        """Count bytes of requests that wait for a handler. Returns whether this connection holds too many."""
+        self.held += change
+        self.account.held += change
+        return change > 0 and self.account.too_much(self.held)
+
+    def move_to(self, Account account not None) -> None:
+        """Transfer the buffered bytes of this connection to another account."""
+        self.account.held -= self.held
+        account.held += self.held
+        self.writer.charge(account)
+        self.account = account
+
+    cpdef int give_back(self, int64_t size) except -1:
+        """Return `size` bytes to the client's receive window. Small amounts are combined into one WINDOW_UPDATE."""
+        self.owed += size
+        if self.owed * WINDOW_UPDATE_DIVISOR >= self.full_window:
+            self.reader.window += self.owed
+            self.writer.write_urgent(window_update(0, self.owed))
+            self.owed = 0
+        return 0
+
+    cpdef int write(self, bytes frames) except -1:
+        """Send frames of a call."""
+        self.writer.write(frames)
+        self.answered = True
+        return 0
+
+    def respond(self, uint32_t stream_id, bytes head, bytes data, bytes trailers) -> None:
+        """Send a whole response: the header block, one DATA frame, and the trailers. The caller
+        has checked `send_room`."""
+        cdef size_t size = 3 * FRAME_HEADER + len(head) + len(data) + len(trailers)
+        cdef bytes frames = PyBytes_FromStringAndSize(NULL, size)
+        cdef uint8_t* p = <uint8_t*> PyBytes_AS_STRING(frames)
+        p = put_frame(p, head, FRAME_HEADERS, FLAG_END_HEADERS, stream_id)
+        p = put_frame(p, data, FRAME_DATA, 0, stream_id)
+        put_frame(p, trailers, FRAME_HEADERS, FLAG_END_HEADERS | FLAG_END_STREAM, stream_id)
+        self.send_window -= len(data)
+        self.expect_updates(len(data), True)
+        self.write(frames)
+
+    cpdef int expect_updates(self, int64_t size, bint whole) except -1:
+        """Allow the client the window updates that it will send for `size` bytes of DATA.
+
+        A write of `whole` messages allows one however small it is. A write that the window cut short does not, so that
+        a client cannot keep the server busy with one-byte updates.
+        """
+        self.due_updates += 2 * whole + size // TYPICAL_WINDOW_UPDATE
+        self.due_ping = True
+        return 0
+
+    cdef bint handle_control_frame(self, const uint8_t* frame) except -1:
+        """Handle a whole frame of stream 0 if it is the PING or WINDOW_UPDATE that grpc-go sends for each response.
+
+        Returns False, with no effect, for other frames and for those that count as a flood or must wake a sender.
+        """
+        cdef uint8_t response[FRAME_HEADER + 8]
+        cdef int64_t increment
+        if frame[3] == FRAME_PING and frame_length(frame) == 8 and not frame[4] & FLAG_ACK and self.due_ping:
+            self.due_ping = False
+            put_frame_header(response, 8, FRAME_PING, FLAG_ACK, 0)
+            memcpy(response + FRAME_HEADER, frame + FRAME_HEADER, 8)
+            self.writer.write_urgent(response[:FRAME_HEADER + 8])
+            return True
+        if frame[3] != FRAME_WINDOW_UPDATE or frame_length(frame) != 4 or not self.due_updates:
+            return False
+        increment = (<int64_t> frame[9] << 24) | (frame[10] << 16) | (frame[11] << 8) | frame[12]
+        if not increment or self.send_window <= 0 or self.send_window + increment > MAX_WINDOW:
+            return False
+        self.due_updates -= 1
+        self.send_window += increment
+        return True

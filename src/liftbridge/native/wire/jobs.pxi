@@ -1,10 +1,12 @@
-# Turns the messages that a log reader returns into the jobs of a queue. Included by _wire.pyx.
+# Converts the messages that a log reader returns into the jobs of a work queue.
 #
-# A gRPC prefix has five bytes. So has the start of the field `jobs` of a WorkResponse (proto/queue.proto), if its
-# length is padded to four bytes, which protobuf allows. Nothing else of a message changes.
+# The five-byte gRPC prefix of each message is overwritten with the tag and length of the field `jobs` of a WorkResponse
+# (proto/queue.proto). The length is padded to four bytes, which protobuf allows, so nothing has to move.
+#
+# Uses: bytes, grpc, delays
 
 def jobs_in(bytes frames not None):
-    """Convert gRPC messages of the type Message. Raises ValueError if they are malformed.
+    """Convert gRPC messages of type Message to encoded jobs. Raises ValueError if they are malformed.
 
     Returns the encoded jobs, their offsets, the position of each job and of the end, and for each job with a delay its
     offset, its timestamp, and the values of Liftbridge-Deliver-At and Liftbridge-Delay or None.
@@ -14,7 +16,7 @@ def jobs_in(bytes frames not None):
     cdef uint8_t* data = <uint8_t*> PyBytes_AS_STRING(encoded)
     cdef const uint8_t* p
     cdef const uint8_t* end
-    cdef Field field, value
+    cdef ProtoField field, value
     cdef int64_t offset, timestamp
     cdef int kind
     cdef list offsets = [], positions = [0], delays = []

@@ -1,12 +1,15 @@
-# Parses the NATS protocol of a client connection. Included by _wire.pyx.
+# The parser of a client connection to NATS, and the base of the sinks that receive its messages.
+#
+# Uses: bytes, ttl, envelope, direct
 
 cdef enum:
     PARSE_MORE = 0
     PARSE_CONTROL = 1
     PARSE_FULL = 2
     PARSE_BAD = 3
+    MAX_CONTROL_LINE = 65536  # the default limit of nats-server is 4096
 
-cdef struct Line:
+cdef struct MessageLine:
     const uint8_t* subject
     size_t subject_length
     const uint8_t* reply
@@ -17,20 +20,11 @@ cdef struct Line:
     bint has_header
 
 
-cdef inline int get_decimal(const uint8_t* p, size_t length, uint64_t* value) noexcept nogil:
-    cdef uint64_t result = 0
-    cdef size_t i
-    if length == 0 or length > 18:
-        return -1
-    for i in range(length):
-        if p[i] < 48 or p[i] > 57:
-            return -1
-        result = result * 10 + (p[i] - 48)
-    value[0] = result
-    return 0
+class ProtocolError(Exception):
+    """The received data violates the NATS protocol. The connection cannot be used any more."""
 
 
-cdef int parse_line(const uint8_t* p, const uint8_t* end, Line* line) noexcept nogil:
+cdef int parse_line(const uint8_t* p, const uint8_t* end, MessageLine* line) noexcept nogil:
     """Parse `subject sid [reply] [header size] size`, the part of a MSG or HMSG line after the name."""
     cdef const uint8_t* tokens[5]
     cdef size_t lengths[5]
@@ -72,6 +66,61 @@ cdef int parse_line(const uint8_t* p, const uint8_t* end, Line* line) noexcept n
     return 0
 
 
+cdef class Sink:
+    """The base of receivers of the messages of one NATS subscription. `add` is called without the GIL."""
+
+    cdef int add(
+        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
+        const uint8_t* payload, size_t payload_length, int64_t now,
+    ) except -1 nogil:
+        return 0
+
+    cdef int keep(
+        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
+        const uint8_t* data, size_t header_size, size_t size,
+    ) except -1 nogil:
+        """Hold a message unchanged for later. `data` is the header block and the payload. Returns
+        whether it was held."""
+        return 0
+
+    cdef void reject(self) noexcept nogil:
+        """Handle a message that the parser skipped because it is too large."""
+
+    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
+        """Handle a message that the parser skipped because it begins with `mark`."""
+
+    cpdef on_messages(self):
+        """Handle the new messages, if the sink is its own owner."""
+
+
+cdef class CollectingSink(Sink):
+    """A sink that keeps messages as Python objects, for subscriptions with little traffic."""
+
+    cdef readonly list messages
+
+    def __init__(self, owner):
+        self.owner = owner
+        self.messages = []
+
+    cdef int add(
+        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
+        const uint8_t* payload, size_t payload_length, int64_t now,
+    ) except -1 nogil:
+        with gil:
+            self.messages.append((
+                PyBytes_FromStringAndSize(<char*> subject, subject_length),
+                PyBytes_FromStringAndSize(<char*> reply, reply_length),
+                PyBytes_FromStringAndSize(<char*> payload, payload_length),
+            ))
+        return 0
+
+    def take(self) -> list:
+        """Return the messages since the last call, as (subject, reply, payload)."""
+        taken = self.messages
+        self.messages = []
+        return taken
+
+
 cdef class NatsParser:
     """The receive buffer and the parser of one NATS connection.
 
@@ -93,7 +142,7 @@ cdef class NatsParser:
     cdef dict by_sid
     cdef size_t control_start
     cdef size_t control_end
-    cdef size_t skipping  # the rest of a message that is too large
+    cdef size_t skipping  # the bytes still to skip of a message that is too large
     cdef readonly uint64_t messages
     cdef readonly uint64_t unknown_subscription
 
@@ -238,7 +287,7 @@ cdef class NatsParser:
         cdef const uint8_t* line_end
         cdef const uint8_t* p
         cdef size_t line_length, total
-        cdef Line line
+        cdef MessageLine line
         cdef int status
         while True:
             if self.skipping:
@@ -289,7 +338,7 @@ cdef class NatsParser:
             if self.deliver(&line, p, now) == 1:
                 return PARSE_FULL
 
-    cdef int deliver(self, Line* line, const uint8_t* data, int64_t now) except -1 nogil:
+    cdef int deliver(self, MessageLine* line, const uint8_t* data, int64_t now) except -1 nogil:
         """Give a message to its sink. `data` is its header block, if there is one, and its payload."""
         cdef PyObject* sink = NULL
         if line.sid < self.sinks_capacity:

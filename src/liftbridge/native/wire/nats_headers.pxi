@@ -1,23 +1,13 @@
-# Converts headers of NATS messages to headers of stored messages. Included by _wire.pyx.
+# Converts headers of NATS messages to headers of stored messages.
 #
 # NATS allows several values for one name. A stored message has one, so they are joined with ", " as in HTTP. The server
 # sets `subject` and `reply` itself. Headers in an envelope replace NATS headers with the same name.
 #
-# Of `Nats-Msg-Id` only the first value is stored. It is the id for JetStream, and replicas learn ids from the log.
-
-cdef enum:
-    # All names are compared with each other. A message with more headers is stored without them, and counted.
-    MAX_NATS_HEADERS = 128
-
-cdef struct NatsHeader:
-    const uint8_t* name
-    size_t name_length
-    const uint8_t* value
-    size_t value_length
-
+# Only the first value of `Nats-Msg-Id` is stored, because JetStream uses that one and replicas learn ids from the log.
+#
+# Uses: bytes, envelope
 
 cdef int split_nats_headers(const uint8_t* p, size_t length, NatsHeader* found) noexcept nogil:
-    """Find the headers in a header block. Returns their number, or -1 for too many or an invalid name."""
     cdef const uint8_t* end = p + length
     cdef const uint8_t* line_end
     cdef const uint8_t* colon
@@ -46,19 +36,15 @@ cdef int split_nats_headers(const uint8_t* p, size_t length, NatsHeader* found) 
     return count
 
 
-cdef inline bint same_name(
-    const uint8_t* name, size_t length, const uint8_t* other, size_t other_length,
+cdef bint contains_header(
+    const ByteBuffer* headers, size_t length, const uint8_t* name, size_t name_length,
 ) noexcept nogil:
-    return length == other_length and memcmp(name, other, length) == 0
-
-
-cdef bint has_header(const Bytes* headers, size_t length, const uint8_t* name, size_t name_length) noexcept nogil:
     """Return whether the first `length` bytes of encoded headers have one with this name."""
     cdef const uint8_t* p = headers.data
     cdef const uint8_t* end = headers.data + length
     cdef const uint8_t* inner
-    cdef Field entry
-    cdef Field field
+    cdef ProtoField entry
+    cdef ProtoField field
     while p < end:
         p = get_field(p, end, &entry)
         if p == NULL:
@@ -68,20 +54,17 @@ cdef bint has_header(const Bytes* headers, size_t length, const uint8_t* name, s
             inner = get_field(inner, entry.data + entry.length, &field)
             if inner == NULL:
                 break
-            if field.number == 1 and same_name(field.data, field.length, name, name_length):
+            if field.number == 1 and bytes_equal(field.data, field.length, name, name_length):
                 return True
     return False
 
 
-cdef int add_nats_headers(const uint8_t* data, size_t length, Bytes* headers) noexcept nogil:
-    """Append the headers of a NATS header block to encoded headers. Returns 1, 0 if they cannot be stored, or -2
-    without memory."""
+cdef int add_nats_headers(const uint8_t* data, size_t length, ByteBuffer* headers) noexcept nogil:
     cdef NatsHeader[MAX_NATS_HEADERS] found
     return add_split_headers(found, split_nats_headers(data, length, found), headers)
 
 
-cdef int add_split_headers(NatsHeader* found, int count, Bytes* headers) noexcept nogil:
-    """The same with what `split_nats_headers` has found and returned. It changes the names in `found`."""
+cdef int add_split_headers(NatsHeader* found, int count, ByteBuffer* headers) noexcept nogil:
     cdef NatsHeader* header
     cdef size_t before = headers.length
     cdef size_t value_length, entry_length
@@ -91,20 +74,20 @@ cdef int add_split_headers(NatsHeader* found, int count, Bytes* headers) noexcep
     for i in range(count):
         header = &found[i]
         if header.name == NULL:
-            continue  # it was joined with an earlier one
+            continue  # already joined with an earlier header of the same name
         if (
-            header_is(header.name, header.name_length, b"subject", 7)
-            or header_is(header.name, header.name_length, b"reply", 5)
-            or (before and has_header(headers, before, header.name, header.name_length))
+            bytes_equal(header.name, header.name_length, b"subject", 7)
+            or bytes_equal(header.name, header.name_length, b"reply", 5)
+            or (before and contains_header(headers, before, header.name, header.name_length))
         ):
             continue
-        if header_is(header.name, header.name_length, b"Nats-Msg-Id", 11):
+        if bytes_equal(header.name, header.name_length, b"Nats-Msg-Id", 11):
             for j in range(i + 1, count):
-                if found[j].name != NULL and same_name(found[j].name, found[j].name_length, header.name, 11):
+                if found[j].name != NULL and bytes_equal(found[j].name, found[j].name_length, header.name, 11):
                     found[j].name = NULL
         value_length = header.value_length
         for j in range(i + 1, count):
-            if found[j].name != NULL and same_name(
+            if found[j].name != NULL and bytes_equal(
                 found[j].name, found[j].name_length, header.name, header.name_length
             ):
                 value_length += 2 + found[j].value_length  # with ", "
@@ -118,7 +101,7 @@ cdef int add_split_headers(NatsHeader* found, int count, Bytes* headers) noexcep
         put_varint(headers, value_length)
         put(headers, header.value, header.value_length)
         for j in range(i + 1, count):
-            if found[j].name != NULL and same_name(
+            if found[j].name != NULL and bytes_equal(
                 found[j].name, found[j].name_length, header.name, header.name_length
             ):
                 put(headers, b", ", 2)

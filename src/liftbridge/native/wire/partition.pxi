@@ -1,34 +1,25 @@
-# Receives the messages of a partition, and queues their acks. Included by _wire.pyx.
+# Receives the messages of a partition, and queues their acks.
 #
 # Invariant: an ack has the offset of its message. The sink counts from the next offset of the log, and the owner
 # appends the batches in order.
-
-cdef struct AckEntry:
-    int64_t offset          # the ack is released with the message there
-    size_t end              # of the PUB command in the queue, as `start`
-    size_t payload          # of the PUB command
-    size_t commit_position  # where the commit timestamp is written
-    size_t subject
-    size_t inbox
-    size_t correlation
-    uint32_t subject_length
-    uint32_t inbox_length
-    uint32_t correlation_length
-    int policy
-    bint local              # whether it is for a call of this server
-    bint json               # whether it has the form of JetStream, without a commit timestamp
-    int64_t reception
-
+#
+# Uses: bytes, ttl, delays, envelope, reasons, nats_headers, jetstream, plain, direct, nats
 
 cdef enum:
-    SMALL_STEP_BACK = 1000000000  # ns
-    FIRST_ACKS = 8  # initial size of a queue; most partitions never have more waiting acks
-    REASON_FIELD = 1001  # of Ack
-    DUPLICATE_FIELD = 1002
-    LATE_TAG_BYTES = 2  # of these fields
+    MAX_CLOCK_STEP_BACK = 1000000000  # ns
+    INITIAL_ACKS = 8  # initial size of a queue; most partitions never have more waiting acks
+    DUPLICATE_FIELD = 1002  # of Ack
+    LONG_TAG_BYTES = 2  # the size of the tags of REASON_FIELD and DUPLICATE_FIELD
+    BATCH_BYTES = 262144  # the maximum size of a batch, so that reads can return whole batches
+    MAX_HELD = 16777216  # the maximum size of the messages that a partition holds during a leader change
+    MAX_REASON = 1024  # the maximum length of the reason in a negative ack
+    # Until the year 2262, a timestamp in ns takes nine bytes as a varint, so the commit timestamp can be patched into
+    # an ack that is already encoded.
+    TIMESTAMP_BYTES = 9
 
+cdef int64_t MIN_TIMESTAMP = 1 << 56
 
-# Why a message is refused for its number. Clients know the ends of these texts.
+# Errors for a message whose producer number is not the expected one. Clients match the ends of these texts.
 cdef const char* NUMBER_TOO_EARLY = b"earlier messages of its producer are missing"
 cdef const char* NUMBER_IN_DOUBT = b"its producer is not known any more; the message may have been stored or not"
 
@@ -44,14 +35,6 @@ cdef class AckQueue:
     Positions are counted from the first byte ever queued, and `base` is the position of data[0]. So they stay valid
     when released bytes are removed.
     """
-
-    cdef Bytes data
-    cdef Sink router
-    cdef size_t base
-    cdef AckEntry* entries
-    cdef size_t head
-    cdef size_t count
-    cdef size_t capacity
 
     def __cinit__(self):
         bytes_init(&self.data)
@@ -79,7 +62,7 @@ cdef class AckQueue:
                 self.count -= self.head
                 self.head = 0
             else:
-                capacity = self.capacity * 2 if self.capacity else FIRST_ACKS
+                capacity = self.capacity * 2 if self.capacity else INITIAL_ACKS
                 grown = <AckEntry*> realloc(self.entries, capacity * sizeof(AckEntry))
                 if grown == NULL:
                     return -1
@@ -97,14 +80,14 @@ cdef class AckQueue:
         self.base = position
         if self.head == self.count:
             self.head = self.count = 0
-            if self.data.capacity > 4 * BATCH_BYTES and self.data.length == 0:
+            if self.data.capacity > LARGE_BUFFER and self.data.length == 0:
                 bytes_free(&self.data)
 
     cpdef bytes release(self, int64_t below, int64_t now):
         """Return the acks of all messages below an offset, as NATS protocol bytes.
 
-        `now` is the commit timestamp in ns. `router` has got those for calls of this server, and its owner has to be
-        called.
+        `now` is the commit timestamp in ns. Acks for publish calls on this server go to `router` instead, and the
+        caller must then call its `on_messages`.
         """
         cdef size_t end = self.base
         cdef size_t local = 0  # bytes of the acks for `router`
@@ -131,7 +114,8 @@ cdef class AckQueue:
         return released
 
     cdef bytes deliver(self, size_t first, size_t rest, int64_t now):
-        """Give `router` its acks, from the entry `first` to `head`. Returns the others, which have `rest` bytes."""
+        """Pass the local acks among the entries from `first` to `head` to `router`. Returns the other
+        acks (`rest` bytes)."""
         cdef bytes others = PyBytes_FromStringAndSize(NULL, rest)
         cdef char* p = PyBytes_AS_STRING(others)
         cdef const uint8_t* data = self.data.data - self.base
@@ -152,7 +136,7 @@ cdef class AckQueue:
         return others
 
     cdef int refuse(self, int64_t first, PartitionSink sink, int64_t now) except -1:
-        """Turn the acks from an offset on into negative ones in the `refusals` of the sink."""
+        """Replace the acks at offset `first` and above with negative acks in the sink's `refusals`."""
         cdef size_t keep = self.count
         cdef size_t i
         cdef size_t end
@@ -199,107 +183,18 @@ cdef inline void patch_timestamp(uint8_t* p, int64_t timestamp) noexcept nogil:
     p[TIMESTAMP_BYTES - 1] = <uint8_t> value
 
 
-cdef inline void put_decimal(Bytes* b, size_t value) noexcept nogil:
-    cdef uint8_t digits[20]
-    cdef int count = 0
-    while True:
-        digits[count] = <uint8_t> (48 + value % 10)
-        count += 1
-        value //= 10
-        if value == 0:
-            break
-    while count:
-        count -= 1
-        put_byte(b, digits[count])
-
-
-cdef class Sink:
-    """Receives the messages of a NATS subscription. `add` is called without the GIL."""
-
-    cdef readonly object owner
-    cdef bint touched
-    cdef bint keeping  # whether to call `keep` first
-    cdef const uint8_t* mark  # messages that begin with it go to `drop_copy`; NULL for none
-    # The current message:
-    cdef int64_t ttl         # ns, or TTL_NONE or TTL_BAD
-    cdef size_t header_size  # of the NATS header block before the payload, or 0
-
-    cdef int add(
-        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
-        const uint8_t* payload, size_t payload_length, int64_t now,
-    ) except -1 nogil:
-        """Add a message. Returns 1 if the owner must empty the sink first, otherwise 0."""
-        return 0
-
-    cdef int keep(
-        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
-        const uint8_t* data, size_t header_size, size_t size,
-    ) except -1 nogil:
-        """Store a message unchanged for later. `data` is the header block and the payload. Returns whether it was
-        stored."""
-        return 0
-
-    cdef void reject(self) noexcept nogil:
-        """A message was skipped, because it is larger than the parser accepts."""
-
-    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil:
-        """A message was skipped, because it begins with `mark`."""
-
-    cpdef on_messages(self):
-        """Handle the new messages, if the sink is its own owner."""
-
-
-cdef class CollectingSink(Sink):
-    """Keeps messages as Python objects, for subscriptions with few messages."""
-
-    cdef readonly list messages
-
-    def __init__(self, owner):
-        self.owner = owner
-        self.messages = []
-
-    cdef int add(
-        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
-        const uint8_t* payload, size_t payload_length, int64_t now,
-    ) except -1 nogil:
-        with gil:
-            self.messages.append((
-                PyBytes_FromStringAndSize(<char*> subject, subject_length),
-                PyBytes_FromStringAndSize(<char*> reply, reply_length),
-                PyBytes_FromStringAndSize(<char*> payload, payload_length),
-            ))
-        return 0
-
-    def take(self) -> list:
-        """Return the messages since the last call, as (subject, reply, payload)."""
-        taken = self.messages
-        self.messages = []
-        return taken
-
-
 @cython.final
 cdef class Counts:
-    """Counts the messages of a partition over all its sinks, and adds them to `total`.
+    """The counters of the messages that a partition has received. Each increment also goes to `total`.
 
-    A partition gets a new sink whenever it begins to receive, but keeps its counts. So they never decrease.
+    A partition gets a new sink whenever it starts receiving, but keeps its counters, so they never decrease.
     """
-
-    cdef readonly uint64_t messages_received
-    cdef readonly uint64_t bytes_received
-    cdef readonly uint64_t bytes_from_nats       # of these, what programs have published directly to NATS
-    cdef readonly uint64_t messages_refused      # too large, wrong offset, readonly, not UTF-8 ...
-    cdef readonly uint64_t headers_dropped       # messages stored without their NATS headers
-    cdef readonly uint64_t duplicates            # messages that were sent again, and not stored
-    cdef readonly uint64_t copies_dropped        # copies of messages that a leader had stored directly
-    cdef readonly Counts total
-    cdef readonly StoredDelays delays
-    cdef readonly bint has_delays                # whether `delays` was ever used, here or in a part of this total
 
     def __init__(self, Counts total=None):
         self.total = total
         self.delays = StoredDelays()
 
-    cdef void delayed(self, Delay found, int64_t offset, int64_t now) noexcept nogil:
+    cdef void delayed(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
         self.delays.note(found, offset, now)
         self.has_delays = True
         if self.total is not None:
@@ -335,24 +230,20 @@ cdef class Counts:
 
 @cython.final
 cdef class PartitionSink(Sink):
-    """Receives the messages of one partition from NATS, and builds batches for its log.
+    """The sink that validates the messages of one partition, builds batches for its log, and encodes their acks.
 
     After every call of the parser, the owner appends `builder` to the log, and calls `appended`, or `refuse` if that
     has failed. Then it sends the acks from `refusals`, `leader_acks` and `commit_acks`.
 
     Arguments:
-        owner: gets the batch.
-        stream, base_subject: for acks.
-        next_offset: the offset of the next message.
+        stream, base_subject: the stream name and subject to put in acks.
         max_message_bytes: the largest accepted NATS payload.
-        batch_max_messages: the maximum number of messages in a batch.
         check_offsets: a message is stored only at the offset that it expects (optimistic concurrency control).
         router: gets the acks for calls of this server.
-        counts: those of the partition.
-        known: that of the log. A message with a known id is not stored again. Its ack has the offset of the first one,
-            and waits until all messages before it are committed.
-        json_name: the name of the stream in JSON. Plain messages with a reply subject then get acks in the form of
-            JetStream, and their conditions are checked (`wire_jetstream.pxi`). Empty for neither.
+        known: the log's deduplication state. A message with a known id is not stored again. Its ack carries the offset
+            of the original, and waits until all earlier messages are committed.
+        json_name: the JSON-encoded stream name, or empty. If set, plain messages with a reply subject get
+            JetStream-style acks, and their conditions are checked (jetstream.pxi).
         internal: messages on subjects with this prefix are skipped, so that a stream on `>` does not store the messages
             between servers. Streams whose subject begins with a wildcard need it.
         mark: the result of `copy_mark` for this partition. Its copies are skipped.
@@ -360,8 +251,8 @@ cdef class PartitionSink(Sink):
     With a `path`, publish calls of this server add messages directly, if `admits` of the owner returns True. They call
     `on_messages` of the owner afterwards, as the parser does.
 
-    `is_answered_by` gets the name of another stream that a publisher expects, and the subject. If it returns True, the
-    message is stored without conditions and without an ack.
+    If a JetStream publisher expects another stream, `is_answered_by` is called with that stream's name and the subject.
+    If it returns True, that stream sends the ack, and this one stores the message without conditions or an ack.
 
     While `readonly`, every message is refused. `reason` says why the partition stores nothing, and negative acks
     contain it.
@@ -372,52 +263,6 @@ cdef class PartitionSink(Sink):
     While `holding`, messages are kept unchanged, up to MAX_HELD bytes, and refused beyond that. `take_held` returns
     them in the NATS protocol, for subscription 1 of a parser here or on another server.
     """
-
-    cdef readonly BatchBuilder builder
-    cdef readonly AckQueue leader_acks
-    cdef readonly AckQueue commit_acks
-    cdef Sink router
-    cdef KnownMessages known
-    cdef public DirectPath path
-    cdef bytes marked         # owns `mark`
-    cdef bytes named
-    cdef const uint8_t* json_data  # `json_name`
-    cdef size_t json_length
-    cdef bytes stream
-    cdef bytes base_subject
-    cdef bytes local_inboxes  # their prefix, None without `router`
-    cdef bytes internal       # prefix of the subjects of skipped messages
-    cdef const uint8_t* internal_data
-    cdef size_t internal_length
-    cdef bytes private        # see `receive_privately`
-    cdef const uint8_t* private_data
-    cdef size_t private_length
-    cdef bytes plain_mark
-    cdef const uint8_t* plain_data
-    cdef public object is_answered_by
-    cdef bytes refusal        # `reason` in UTF-8
-    cdef const uint8_t* reason_data
-    cdef size_t reason_length
-    cdef const uint8_t* stream_data
-    cdef const uint8_t* base_data
-    cdef const uint8_t* local_data
-    cdef size_t stream_length
-    cdef size_t base_length
-    cdef size_t local_length
-    cdef Bytes headers        # of the message, from its envelope and from NATS, encoded
-    cdef Bytes refused
-    cdef Bytes answer         # an ack in the form of JetStream
-    cdef Bytes held
-    cdef int64_t batch_offset
-    cdef int64_t last_timestamp
-    cdef size_t max_message_bytes
-    cdef public size_t max_ack_bytes
-    cdef uint32_t batch_max_messages
-    cdef public bint check_offsets
-    cdef public bint readonly
-    cdef readonly Counts counts
-    cdef readonly uint64_t messages_undecodable  # refused because the subject or reply is not UTF-8
-    cdef readonly uint64_t acks_unsendable       # without a valid inbox, or too large for NATS
 
     def __init__(
         self, owner, *, bytes stream, bytes base_subject, BatchBuilder builder, int64_t next_offset,
@@ -483,7 +328,6 @@ cdef class PartitionSink(Sink):
 
     @property
     def json_name(self) -> bytes:
-        """The argument of that name."""
         return self.named
 
     @json_name.setter
@@ -493,13 +337,13 @@ cdef class PartitionSink(Sink):
         self.json_length = len(name)
 
     def skip_subjects(self, bytes internal) -> None:
-        """Replace the argument `internal`."""
+        """Skip the messages whose subject begins with the prefix `internal`."""
         self.internal = internal
         self.internal_data = <const uint8_t*> PyBytes_AS_STRING(internal)
         self.internal_length = len(internal)
 
     def receive_privately(self, bytes prefix, bytes mark) -> None:
-        """Remove this prefix from subjects, and skip the plain copies with this mark (`wire_plain.pxi`)."""
+        """Strip `prefix` from private subjects, and skip the plain copies that carry `mark` (plain.pxi)."""
         self.private, self.plain_mark = prefix, mark
         self.private_data, self.private_length = <const uint8_t*> PyBytes_AS_STRING(prefix), len(prefix)
         self.plain_data = <const uint8_t*> PyBytes_AS_STRING(mark)
@@ -523,7 +367,7 @@ cdef class PartitionSink(Sink):
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil:
-        cdef Bytes* b = &self.held
+        cdef ByteBuffer* b = &self.held
         cdef size_t length = subject_length + reply_length + size + 64
         if self.is_internal(subject, subject_length):
             return 1
@@ -566,9 +410,9 @@ cdef class PartitionSink(Sink):
     cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil:
         return 0 < self.private_length < length and memcmp(subject, self.private_data, self.private_length) == 0
 
-    cdef int leaves_answer(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil:
-        """Return whether a publisher expects another stream, which will answer."""
-        if not expected.value_length or same_name(
+    cdef int other_stream_acks(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil:
+        """Return whether a JetStream publisher expects another stream, which will send the ack."""
+        if not expected.value_length or bytes_equal(
             expected.value, expected.value_length, self.stream_data, self.stream_length
         ):
             return False
@@ -582,13 +426,13 @@ cdef class PartitionSink(Sink):
         const uint8_t* payload, size_t payload_length, int64_t now,
     ) except -1 nogil:
         cdef Envelope envelope
-        cdef Conditions conditions
-        cdef Delay delay
+        cdef PublishConditions conditions
+        cdef JobDelay delay
         cdef const uint8_t* message
         cdef bint enveloped = False
         cdef bint conditional = False
         cdef int64_t offset
-        cdef int64_t first = NO_ID  # where a message with the same id is
+        cdef int64_t first = NO_ID  # the offset of an earlier message with the same id
         cdef int64_t place
         cdef int status
         cdef const char* reason = NULL
@@ -602,7 +446,7 @@ cdef class PartitionSink(Sink):
             self.plain_data, subject, subject_length, payload, payload_length, self.header_size
         ):
             return 0
-        if now < self.last_timestamp <= now + SMALL_STEP_BACK:
+        if now < self.last_timestamp <= now + MAX_CLOCK_STEP_BACK:
             now = self.last_timestamp
         message = envelope_payload(payload, payload_length, TYPE_PUBLISH)
         if message != NULL:
@@ -612,7 +456,7 @@ cdef class PartitionSink(Sink):
             enveloped = status == 0
         if enveloped:
             if envelope.mark != NULL:
-                payload_length -= MARK_BYTES  # limits and counts are those of the message itself
+                payload_length -= MARK_BYTES  # the mark does not count towards limits and metrics
                 if self.mark == NULL or memcmp(payload, self.mark, MARKED_START) != 0:
                     self.take_copy(&envelope)
             elif self.path is not None:
@@ -647,7 +491,7 @@ cdef class PartitionSink(Sink):
                 status = add_conditional_headers(
                     payload - self.header_size, self.header_size, &self.headers, &conditions,
                 )
-                if self.leaves_answer(&conditions.stream, subject, subject_length):
+                if self.other_stream_acks(&conditions.stream, subject, subject_length):
                     conditional = False
                     envelope.inbox_length = 0
             elif envelope.headers <= MAX_NATS_HEADERS:
@@ -680,7 +524,7 @@ cdef class PartitionSink(Sink):
             reason = b"the subject or the reply subject is longer than 65535 bytes"
         elif conditional:
             status = conditions.status
-            if status == ACK_OK and conditions.stream.value_length and not same_name(
+            if status == ACK_OK and conditions.stream.value_length and not bytes_equal(
                 conditions.stream.value, conditions.stream.value_length, self.stream_data, self.stream_length
             ):
                 status = WRONG_STREAM
@@ -690,9 +534,9 @@ cdef class PartitionSink(Sink):
                 self.pass_number(&envelope.numbered, now)
                 return self.add_duplicate(&envelope, subject, subject_length, first, now, True)
         if self.readonly or self.keeping:
-            envelope.numbered.producer = 0  # it can be sent again
+            envelope.numbered.producer = 0  # the producer may retry with the same number
         elif self.path is not None and not self.path.copies.enabled:
-            envelope.numbered.producer = 0  # the previous release would take the batch for damage
+            envelope.numbered.producer = 0  # a replica on an older release would treat the batch as corrupt
         if envelope.numbered.producer:
             place = self.known.find_number(envelope.numbered.producer, envelope.numbered.number)
             if place >= 0:
@@ -702,7 +546,7 @@ cdef class PartitionSink(Sink):
                 if refusal != NULL:
                     return self.refuse_number(&envelope, subject, subject_length, refusal, now)
             elif place == NUMBER_PASSED:
-                envelope.numbered.producer = 0  # it is behind later ones, so its number cannot be stored
+                envelope.numbered.producer = 0  # later numbers are stored already, so store it without one
         if status == ACK_OK and conditional:
             status = self.check_conditions(&conditions, offset)
         if status == ACK_OK and self.check_offsets and envelope.expected_offset not in (-1, offset):
@@ -757,14 +601,14 @@ cdef class PartitionSink(Sink):
         return self.builder.count >= self.batch_max_messages or self.builder.length >= BATCH_BYTES
 
     cdef void take_copy(self, Envelope* envelope) noexcept nogil:
-        """Prepare the copy of a message that another partition has stored directly. That one may belong to a stream of
-        the same name in another cluster."""
+        """Prepare to store the NATS copy of a message that another partition stored directly. That partition may belong
+        to a stream of the same name in another cluster."""
         envelope.stream_length = 0
-        if self.path is not None and self.path.copies.enabled:  # otherwise a replica may not know numbers
+        if self.path is not None and self.path.copies.enabled:  # otherwise a replica may not support producer numbers
             number_copy(envelope.mark, &envelope.numbered)
 
-    cdef int check_conditions(self, Conditions* conditions, int64_t offset) noexcept nogil:
-        """Check what a publisher expects of the last message, which is before `offset`."""
+    cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil:
+        """Check the conditions of a JetStream publisher against the last message, the one before `offset`."""
         if conditions.message_id.value_length and not self.known.window:
             conditions.unsupported = conditions.message_id
         if conditions.unsupported.value_length:
@@ -781,8 +625,8 @@ cdef class PartitionSink(Sink):
         return ACK_OK
 
     cdef bint is_addressed(self, const Envelope* envelope) noexcept nogil:
-        """Return whether the message was published to this stream, and not to another one on the same subject. Such a
-        stream may not have seen the earlier messages of the producer."""
+        """Return whether the message was published to this stream, and not to another one on the same subject. A stream
+        that only shares the subject may not have seen the earlier messages of the producer."""
         return (
             envelope.stream_length == self.stream_length
             and memcmp(envelope.stream, self.stream_data, self.stream_length) == 0
@@ -791,26 +635,26 @@ cdef class PartitionSink(Sink):
     cdef bint is_for_another(self, const Envelope* envelope) noexcept nogil:
         return (envelope.stream_length or envelope.mark != NULL) and not self.is_addressed(envelope)
 
-    cdef const char* check_number(self, const Numbered* numbered, int64_t place, int64_t now) noexcept nogil:
+    cdef const char* check_number(self, const ProducerNumber* numbered, int64_t place, int64_t now) noexcept nogil:
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""
         if place == NUMBER_PASSED:
             return NUMBER_IN_DOUBT
-        if place == NUMBER_UNKNOWN and numbered.age:  # a first copy is new, whatever the clock says
+        if place == NUMBER_UNKNOWN and numbered.age:  # a first attempt is new regardless of the clock
             if not self.known.knows_since(now - <int64_t> numbered.age * 1000000):
                 return NUMBER_IN_DOUBT
-        # Without an older message that may come again, those that are missing were acked and lost, or given up.
+        # If the producer has no unacked older message, the missing numbers were acked and lost, or abandoned.
         return NULL if place == NUMBER_NEXT or numbered.unacked == 0 else NUMBER_TOO_EARLY
 
-    cdef void pass_number(self, const Numbered* numbered, int64_t now) noexcept nogil:
-        """The message with this number will never be stored, so the later ones do not wait for it."""
+    cdef void pass_number(self, const ProducerNumber* numbered, int64_t now) noexcept nogil:
+        """Record that this producer number will never be stored, so that later messages do not wait for it."""
         if numbered.producer:
             self.known.pass_number(numbered.producer, number_place(numbered), now)
 
     cdef int refuse_number(
         self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const char* reason, int64_t now,
     ) except -1 nogil:
-        """Refuse a message for its number. The answer waits like an ack of the policy LEADER. So a server that does not
-        know yet that another one leads cannot refuse what that one has stored."""
+        """Refuse a message because of its producer number. The negative ack waits like an ack of policy LEADER, so a
+        deposed leader cannot refuse a message that the new leader has stored."""
         self.counts.refused(1)
         if envelope.inbox_length:
             if self.push_ack(self.leader_acks, envelope, subject, subject_length, 0, now, False, reason) < 0:
@@ -821,8 +665,8 @@ cdef class PartitionSink(Sink):
         self, Envelope* envelope, const uint8_t* subject, size_t subject_length, int64_t first, int64_t now,
         bint by_id,
     ) except -1 nogil:
-        """Handle a message whose first copy is at the offset `first`. The ack says so for an id. A client that numbers
-        its messages knows itself which ones it has sent again."""
+        """Ack a duplicate of the message at offset `first`. The ack is flagged as a duplicate only `by_id`, because a
+        client that numbers its messages knows which ones it resent."""
         self.counts.duplicate()
         if envelope.inbox_length and envelope.policy in (POLICY_LEADER, POLICY_ALL):
             if self.push_ack(self.commit_acks, envelope, subject, subject_length, first, now, by_id) < 0:
@@ -850,7 +694,7 @@ cdef class PartitionSink(Sink):
         )
         if status != 1:
             return status
-        entry.offset = self.batch_offset + self.builder.count - 1  # the offsets in the queue rise
+        entry.offset = self.batch_offset + self.builder.count - 1  # keeps the queue sorted by offset
         return queue.push(&entry)
 
     cdef int push_refusal(
@@ -865,11 +709,11 @@ cdef class PartitionSink(Sink):
         ) >= 0 else -1
 
     cdef int encode_ack(
-        self, Bytes* b, size_t base, AckEntry* entry, Envelope* envelope, const uint8_t* subject,
+        self, ByteBuffer* b, size_t base, AckEntry* entry, Envelope* envelope, const uint8_t* subject,
         size_t subject_length, int64_t reception, int64_t now, int error, const uint8_t* reason, size_t reason_length,
         bint duplicate=False,
     ) noexcept nogil:
-        """Append a PUB command with an ack to `b`. Returns 1, 0 if it cannot be sent, or -1 without memory.
+        """Append a PUB command with an ack to `b`. Returns 1, 0 if it cannot be sent, or -1 if out of memory.
 
         The ack of a message that was too large has no commit timestamp.
         """
@@ -883,7 +727,7 @@ cdef class PartitionSink(Sink):
             return 0
         entry.json = envelope.json
         if envelope.json:
-            return self.encode_answer(b, base, entry, envelope, error, reason, reason_length, duplicate)
+            return self.encode_jetstream_ack(b, base, entry, envelope, error, reason, reason_length, duplicate)
         why = reason_code_of_ack(error, reason, reason_length)
         length = (
             ENVELOPE_HEADER + field_size(self.stream_length) + field_size(self.base_length)
@@ -892,9 +736,9 @@ cdef class PartitionSink(Sink):
             + number_size(<uint64_t> reception) + commit + number_size(error) + reason_code_size(why)
         )
         if reason_length:
-            length += LATE_TAG_BYTES + varint_size(reason_length) + reason_length
+            length += LONG_TAG_BYTES + varint_size(reason_length) + reason_length
         if duplicate:
-            length += LATE_TAG_BYTES + 1
+            length += LONG_TAG_BYTES + 1
         if length > self.max_ack_bytes:
             self.acks_unsendable += 1
             return 0
@@ -940,14 +784,14 @@ cdef class PartitionSink(Sink):
         entry.end = base + b.length
         return 1
 
-    cdef int encode_answer(
-        self, Bytes* b, size_t base, AckEntry* entry, Envelope* envelope, int error,
+    cdef int encode_jetstream_ack(
+        self, ByteBuffer* b, size_t base, AckEntry* entry, Envelope* envelope, int error,
         const uint8_t* reason, size_t reason_length, bint duplicate,
     ) noexcept nogil:
-        """The same in the form of JetStream."""
+        """Append a PUB command with a JetStream-style ack to `b`. Returns 1, or -1 if out of memory."""
         cdef uint64_t last = <uint64_t> (self.batch_offset + self.builder.count)  # the sequence of the last message
         self.answer.length = 0
-        if put_answer(
+        if put_jetstream_ack(
             &self.answer, self.json_data, self.json_length, error,
             <uint64_t> entry.offset + 1 if error == ACK_OK else last, duplicate, reason, reason_length,
         ) < 0 or bytes_reserve(b, envelope.inbox_length + self.answer.length + 64) < 0:
@@ -970,7 +814,7 @@ cdef class PartitionSink(Sink):
         """Return the acks of messages below these offsets, by ack policy, as NATS protocol bytes. `now` is the commit
         timestamp.
 
-        Calls of this server have got their acks when this returns.
+        Publish calls on this server have received their acks when this returns.
         """
         cdef bytes released = b""
         if self.leader_acks.count > self.leader_acks.head:
@@ -990,7 +834,7 @@ cdef class PartitionSink(Sink):
         return self.leader_acks.count > self.leader_acks.head or self.commit_acks.count > self.commit_acks.head
 
     cpdef int appended(self, int64_t next_offset) except -1:
-        """The batch was appended, and this is the next offset of the log."""
+        """Start a new batch after the current one was appended. `next_offset` is the new end of the log."""
         assert next_offset == self.batch_offset + self.builder.count, (
             f"the log is at {next_offset}, acks were encoded up to {self.batch_offset + self.builder.count}"
         )
@@ -999,12 +843,12 @@ cdef class PartitionSink(Sink):
         return 0
 
     def skip_to(self, int64_t next_offset) -> None:
-        """Something else was appended, and this is the next offset of the log. No message may be waiting."""
-        assert self.builder.count == 0, "messages wait that were counted from another offset"
+        """Continue at `next_offset` after something else was appended to the log. The batch must be empty."""
+        assert self.builder.count == 0, "the batch has messages whose acks assume the old offset"
         self.batch_offset = next_offset
 
     def refuse(self, int64_t now) -> None:
-        """The batch could not be appended. Remove its records, and send negative acks."""
+        """Discard a batch that could not be appended, and queue negative acks for its messages."""
         self.counts.refused(self.builder.count)
         self.leader_acks.refuse(self.batch_offset, self, now)
         self.commit_acks.refuse(self.batch_offset, self, now)
@@ -1012,16 +856,16 @@ cdef class PartitionSink(Sink):
         self.builder.reset()
 
     def refuse_waiting(self, int64_t now) -> None:
-        """The log has failed. Send negative acks to all messages that wait for one."""
+        """Replace all pending acks with negative acks, because the log has failed."""
         self.leader_acks.refuse(0, self, now)
         self.commit_acks.refuse(0, self, now)
 
     def refuse_uncommitted(self, int64_t now) -> None:
-        """There will be no commit. Send negative acks to all messages that wait for one."""
+        """Replace the acks that wait for a commit with negative acks, because no commit will follow."""
         self.commit_acks.refuse(0, self, now)
 
     def leave_known(self) -> None:
-        """Neither look up nor add ids any more, because another role uses the log."""
+        """Stop using the log's deduplication state, because another role has taken over the log."""
         self.known = KnownMessages()
 
     def refusals(self) -> bytes:
@@ -1029,7 +873,7 @@ cdef class PartitionSink(Sink):
         return bytes_take(&self.refused) if self.refused.length else b""
 
     def shrink(self) -> None:
-        """Free unused memory, for a partition without messages."""
+        """Free unused memory, for an idle partition."""
         self.builder.release()
         self.leader_acks.shrink()
         self.commit_acks.shrink()

@@ -1,23 +1,25 @@
-# Plain copies: what NATS subscribers get of a message that was published through gRPC to a stream with the setting
-# `nats-plain`. Included by _wire.pyx.
+# Plain copies. If a stream has the setting `nats-plain`, NATS subscribers receive a message that was published through
+# gRPC as an ordinary NATS message, without an envelope.
 #
 # Such a message is sent twice. Its envelope goes to a private subject of its partition, which ends with the subject to
 # store (broker/partitions/plain_subjects.py). Its value and headers go to the public subject, with one more header:
 #
 #   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>
 #
-# The stream drops what has this header, because it stores the envelope. The checksum keeps a message that a subscriber
-# has published with the headers of a received one from being dropped as well.
+# The stream drops messages with this header, because it stores their envelopes instead. The checksum ensures that a new
+# message is not dropped when a subscriber publishes it with the headers of a received one.
+#
+# Uses: bytes, nats_headers
 
 cdef extern from "string.h" nogil:
     void* memmem(const void* data, size_t length, const void* wanted, size_t wanted_length)
 
 cdef enum:
-    PLAIN_MARK = 55       # the line break before the header, its name, and its value up to the checksum
+    PLAIN_MARK = 55  # the line break before the header, its name, and its value up to the checksum
     PLAIN_CHECKSUM = 8
-    PLAIN_BLOCK = 12      # the version line and the end of a header block
+    PLAIN_BLOCK = 12  # the version line and the end of a header block
 
-cdef bytes UNFIT_HEADER = (
+INVALID_PLAIN_HEADER = (
     b"the header of a message for a stream with nats-plain has to be valid in NATS: its name cannot be empty or "
     b"contain a colon or a space, and its value cannot contain a line break"
 )
@@ -25,37 +27,26 @@ cdef bytes UNFIT_HEADER = (
 
 @cython.final
 cdef class PlainRoute:
-    """How messages reach a stream with `nats-plain`.
+    """The private subject prefix and the copy header of a stream with `nats-plain`.
 
     Arguments:
-        prefix: with which the private subjects begin. The number of the partition follows.
+        prefix: the start of the stream's private subjects, which the partition number follows.
     """
-
-    cdef readonly bytes prefix
-    cdef readonly bytes mark
 
     def __init__(self, bytes prefix not None, bytes stream_id not None):
         self.prefix = prefix
         self.mark = b"\r\nLiftbridge-Copy-Of: %s:" % stream_id.hex().encode()
         assert len(self.mark) == PLAIN_MARK, "a stream is named by its UUID"
 
-    cdef void put_prefix(self, Bytes* b, size_t partition) noexcept:
+    cdef void put_prefix(self, ByteBuffer* b, size_t partition) noexcept:
         put(b, PyBytes_AS_STRING(self.prefix), len(self.prefix))
         put_decimal(b, partition)
         put_byte(b, c".")
 
 
-cdef struct PlainMessage:
-    const uint8_t* fields  # of a serialized protobuf message
-    const uint8_t* end
-    uint64_t headers_field
-    const uint8_t* value
-    size_t value_length
-
-
 cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t* p, NatsHeader* header) noexcept nogil:
-    """Find the next header from `p` on that subscribers get. Returns its end, or NULL if there is none."""
-    cdef Field entry, field
+    """Find the next header at or after `p` that belongs in a plain copy. Returns its end, or NULL if there is none."""
+    cdef ProtoField entry, field
     cdef const uint8_t* inner
     while p != NULL and p < message.end:
         p = get_field(p, message.end, &entry)
@@ -70,16 +61,15 @@ cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t
             elif inner != NULL and field.wire == 2 and field.number == 2:
                 header.value, header.value_length = field.data, field.length
         if not (
-            header_is(header.name, header.name_length, b"subject", 7)
-            or header_is(header.name, header.name_length, b"reply", 5)
-            or header_is(header.name, header.name_length, b"Liftbridge-Copy-Of", 18)
+            bytes_equal(header.name, header.name_length, b"subject", 7)
+            or bytes_equal(header.name, header.name_length, b"reply", 5)
+            or bytes_equal(header.name, header.name_length, b"Liftbridge-Copy-Of", 18)
         ):
             return p
     return NULL
 
 
 cdef Py_ssize_t plain_block_size(const PlainMessage* message, size_t marks_length) noexcept nogil:
-    """Return the size of the header block of the plain copy, or -1 if NATS cannot represent a header."""
     cdef NatsHeader header
     cdef size_t i
     cdef size_t size = PLAIN_BLOCK + marks_length // PLAIN_MARK * (PLAIN_MARK + PLAIN_CHECKSUM)
@@ -108,8 +98,7 @@ cdef void plain_checksum(
         digits[i] = alphabet[(crc >> (28 - 4 * i)) & 15]
 
 
-cdef int put_plain(Bytes* b, bytes subject, bytes marks, const PlainMessage* message, size_t block_size) except -1:
-    """Append the HPUB command of a plain copy. `marks` are those of the streams that get its envelope."""
+cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage* message, size_t block_size) except -1:
     cdef NatsHeader header
     cdef uint8_t checksum[PLAIN_CHECKSUM]
     cdef const uint8_t* name = <const uint8_t*> PyBytes_AS_STRING(subject)
@@ -144,7 +133,6 @@ cdef bint is_plain_copy(
     const uint8_t* mark, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
     size_t block_size,
 ) noexcept nogil:
-    """Return whether a NATS message is a plain copy with this mark. Its header block precedes its value."""
     cdef uint8_t checksum[PLAIN_CHECKSUM]
     cdef const uint8_t* found = <const uint8_t*> memmem(value - block_size, block_size, mark, PLAIN_MARK)
     if found == NULL or value - found < PLAIN_MARK + PLAIN_CHECKSUM:

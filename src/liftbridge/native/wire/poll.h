@@ -1,4 +1,4 @@
-/* Finds out which sockets are readable or writable (wire_poll.pxi). On other systems than Linux, the functions fail. */
+/* A thin wrapper of epoll for poll.pxi. On systems other than Linux, the functions fail. */
 #ifndef LIFTBRIDGE_POLL_H
 #define LIFTBRIDGE_POLL_H
 
@@ -6,7 +6,7 @@
 #include <sched.h>
 #include <time.h>
 
-enum { POLL_MOST = 16, POLL_READ = 1, POLL_WRITE = 2 };
+enum { POLL_MAX_EVENTS = 16, POLL_READ = 1, POLL_WRITE = 2 };
 
 typedef struct {
     int fd, ready;
@@ -22,7 +22,7 @@ enum { POLL_POSSIBLE = 1 };
 
 static int poll_create(void) { return epoll_create1(EPOLL_CLOEXEC); }
 
-/* Changes what a descriptor is watched for. Both are sets of POLL_READ and POLL_WRITE. */
+/* Changes what a descriptor is watched for. `before` and `after` are masks of POLL_READ and POLL_WRITE. */
 static int poll_change(int set, int fd, int before, int after) {
     struct epoll_event event = {.data.fd = fd};
     event.events = (after & POLL_READ ? EPOLLIN : 0) | (after & POLL_WRITE ? EPOLLOUT : 0);
@@ -31,13 +31,13 @@ static int poll_change(int set, int fd, int before, int after) {
 
 /* Waits for at most `ns`, which is less than a second. Returns the number of events, 0 after an error. */
 static int poll_wait(int set, PollEvent *found, long ns) {
-    struct epoll_event events[POLL_MOST];
+    struct epoll_event events[POLL_MAX_EVENTS];
     struct timespec timeout = {.tv_nsec = ns};
     struct pollfd whole = {.fd = set, .events = POLLIN};
     int i, count;
-    if (ns && ppoll(&whole, 1, &timeout, NULL) <= 0) /* epoll_wait only knows milliseconds */
+    if (ns && ppoll(&whole, 1, &timeout, NULL) <= 0) /* epoll_wait has only millisecond resolution */
         return 0;
-    count = epoll_wait(set, events, POLL_MOST, 0);
+    count = epoll_wait(set, events, POLL_MAX_EVENTS, 0);
     for (i = 0; i < count; i++) { /* an error or a hangup concerns both directions */
         found[i].fd = events[i].data.fd;
         found[i].ready = (events[i].events & ~EPOLLOUT ? POLL_READ : 0) | (events[i].events & ~EPOLLIN ? POLL_WRITE : 0);

@@ -1,14 +1,17 @@
-# The epoll loop of the poller (poller.py). Included by _wire.pyx.
+# The epoll loop of the poller (net/poller.py).
 #
-# A pass of Trio's run loop costs more than a single message, and the next message often follows soon. So after handling
-# its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a thread. It
-# cannot see Trio's own sockets, nor threads that finish while it waits. So it also returns after IDLE_NS without an
-# event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the waiting to Trio.
+# One iteration of Trio's run loop costs more than a single message, and the next message often follows soon. So after
+# handling its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a
+# thread. It cannot see Trio's own sockets, nor threads that finish while it waits. So it also returns after IDLE_NS
+# without an event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the waiting to Trio.
 #
-# Waking a processor takes about as long as storing a message. So while a publisher sends each message right after the
-# last ack, the poller spins before it sleeps, and yields to other processes meanwhile. After a spin without an event it
-# sleeps at once, for twice as many waits as the last time. So other publishers and slow disks cost little. Events undo
-# that only slowly: a leader gets the reports of its followers soon, also if the next message is far away.
+# Waking a CPU takes about as long as storing a message. While a publisher sends each message right after the
+# previous ack, the poller therefore spins, yielding to other processes, before it blocks. If a spin finds no
+# event, the poller skips spinning for twice as many waits as the last time, so other publishers and slow disks
+# cost little. Successful spins reduce this backoff only slowly, because a leader hears from its followers soon
+# even if the next message is far off.
+#
+# Uses: read_cycle
 
 cdef extern from "native/wire/poll.h" nogil:
     int POLL_POSSIBLE
@@ -24,16 +27,16 @@ cdef extern from "native/wire/poll.h" nogil:
 cdef enum:
     IDLE_NS = 2000000
     SLICE_NS = 5000000
-    QUIET_NS = 100000  # the calls of `Turn.at_rest` are made after so long without an event
-    # The longest spins: for a publisher, for another server, and for a sync. They cover the answer of a process that
-    # has to be woken first. Otherwise two that have begun to sleep would never spin for each other again.
+    QUIET_NS = 100000  # the callbacks of `Turn.at_rest` run after this long without an event
+    # The maximum spin times when waiting for a publisher, for another server, and for a sync. They include the time to
+    # wake the other process; otherwise two processes that have started to block would never return to spinning.
     SPIN_NS = 200000
     REPLICA_SPIN_NS = 600000
     SYNC_SPIN_NS = 400000
-    LONGEST_BACKOFF = 63
-    # A spin that ends so much too late has lost its processor to a busy process, which a sleeping poller would have
-    # preempted. Up to so many waits follow without a spin. At first they are few, because the host of a virtual
-    # machine also takes a processor now and then, and sleeping does not help against that.
+    MAX_BACKOFF = 63
+    # A spin that overruns by DISPLACED_NS has lost its CPU to a busy process, which a blocked poller would have
+    # preempted. Up to DISPLACED_BACKOFF waits without spinning follow. The backoff starts small, because the host of a
+    # virtual machine also takes the CPU now and then, and blocking does not help against that.
     DISPLACED_NS = 1000000
     DISPLACED_BACKOFF = 255
 
@@ -41,31 +44,25 @@ POLLER_POSSIBLE = bool(POLL_POSSIBLE)
 """Whether this system supports `EpollLoop`."""
 
 
-cdef struct Backoff:
-    int left     # waits without a spin
-    int waits    # how many they were after the last spin in vain; each event that a spin finds makes it smaller
-    int penalty  # how many they will be after the next spin that is displaced
+cdef struct WaitBackoff:
+    int left  # the remaining waits of the current backoff
+    int waits  # the length of the backoff after the last unsuccessful wait; each successful wait reduces it
+    int penalty  # the length of the backoff after the next spin that loses its CPU
 
 
 cdef class EpollLoop:
-    """Calls the readers of all sockets that have data, and the writers of those that have room again.
-
-    Attributes:
-        syncing: whether a file is being synced. Its end takes longer than an answer of NATS.
-        may_spin: whether it may wait without sleeping.
-        spins: how often it has done so.
-    """
+    """An event loop that calls the reader of each readable socket and the writer of each writable socket."""
 
     cdef int set
-    cdef dict readers  # by descriptor: the two callbacks, and the turn
+    cdef dict readers  # by descriptor: (on_readable, read cycle, on_end)
     cdef dict writers  # by descriptor
-    cdef dict resting  # the turns that have calls for the end of `run`
-    cdef public bint syncing
-    cdef public bint may_spin
-    cdef readonly uint64_t spins
-    cdef bint lingers  # a turn of this run has called `linger`
-    cdef bint direct   # a message was stored directly since the last spin without an event
-    cdef Backoff for_requests, for_syncs, for_sleeps
+    cdef dict resting  # the read cycles that have `at_rest` callbacks
+    cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
+    cdef public bint may_spin  # whether the loop may busy-wait
+    cdef readonly uint64_t spins  # how many times the loop has busy-waited
+    cdef bint lingers  # whether `Turn.linger` was called during this `run`
+    cdef bint direct  # whether the direct path was used since the last unsuccessful spin
+    cdef WaitBackoff for_requests, for_syncs, for_sleeps
 
     def __cinit__(self):
         self.readers = {}
@@ -90,7 +87,7 @@ cdef class EpollLoop:
     def add(self, int fd, on_readable, Turn turn not None, on_end) -> None:
         """Call `on_readable` whenever the descriptor is readable, until it returns False or raises.
 
-        Each call is in a `turn`. When the descriptor was removed, `on_end` gets the exception, or None.
+        Each call runs in a read cycle. After the descriptor is removed, `on_end` is called with the exception or None.
         """
         assert fd not in self.readers, "a descriptor has one reader"
         if poll_change(self.set, fd, self.interest(fd), self.interest(fd) | POLL_READ) < 0:
@@ -116,9 +113,9 @@ cdef class EpollLoop:
         return (POLL_READ if fd in self.readers else 0) | (POLL_WRITE if fd in self.writers else 0)
 
     def run(self, idle_seconds) -> None:
-        """Handle the present events, and further ones while Trio has nothing to do.
+        """Handle the pending events, and keep polling while Trio has nothing to do.
 
-        `idle_seconds` returns for how long that is so. If it is None, only the present events are handled.
+        `idle_seconds` returns how long Trio will stay idle. If it is None, only the pending events are handled.
         """
         cdef PollEvent[64] events
         cdef long long until = poll_now() + SLICE_NS
@@ -128,14 +125,14 @@ cdef class EpollLoop:
         while count or self.resting:
             self.dispatch(events, count)
             if self.syncing or not count:
-                self.rest()  # during a sync there is time, and it is done before the acks that wait for the disk
+                self.rest()  # uses the wait for the disk, and finishes before the acks that need the sync
             if idle_seconds is None or poll_now() >= until or (idle := idle_seconds()) <= 0:
                 break
             count = self.wait(events, <long> min(idle * 1e9, IDLE_NS), len(self.resting) > 0 and not self.lingers)
         self.rest()
 
     cdef int wait(self, PollEvent* events, long ns, bint briefly) noexcept:
-        """Wait for at most `ns` after any spin, if that has paid off. Returns the number of events."""
+        """Spin if that is likely to pay off, then block for at most `ns`. Returns the number of events."""
         cdef int count = 0
         with nogil:
             if self.may_spin:
@@ -152,13 +149,14 @@ cdef class EpollLoop:
         count = poll_wait(self.set, events, ns)
         if count:
             self.for_sleeps.waits = self.for_sleeps.waits * 7 // 8
-        elif ns == IDLE_NS:  # the first timeout is free: it is also how every burst ends
+        elif ns == IDLE_NS:  # the first timeout causes no backoff, because every burst ends with one
             self.for_sleeps.left = self.for_sleeps.waits
-            self.for_sleeps.waits = min(2 * self.for_sleeps.waits + 1, LONGEST_BACKOFF)
+            self.for_sleeps.waits = min(2 * self.for_sleeps.waits + 1, MAX_BACKOFF)
         return count
 
     cdef int spin_if_useful(self, PollEvent* events) noexcept nogil:
-        """Spin for what is expected next, if that comes soon. Returns the number of events."""
+        """Spin if a request, a replica's message or the end of a sync is expected soon. Returns the
+        number of events."""
         if not self.syncing:
             if self.lingers:
                 return self.spin(events, REPLICA_SPIN_NS, &self.for_requests)
@@ -168,8 +166,8 @@ cdef class EpollLoop:
             return self.spin(events, SYNC_SPIN_NS, &self.for_syncs)
         return 0
 
-    cdef int spin(self, PollEvent* events, long ns, Backoff* backoff) noexcept nogil:
-        """Wait for events without sleeping, if that has paid off. Returns their number."""
+    cdef int spin(self, PollEvent* events, long ns, WaitBackoff* backoff) noexcept nogil:
+        """Busy-wait for at most `ns`, unless `backoff` is active. Returns the number of events."""
         cdef int count
         cdef long long late, until
         if backoff.left:
@@ -189,13 +187,13 @@ cdef class EpollLoop:
             backoff.penalty = backoff.penalty * 7 // 8
             backoff.waits = backoff.waits * 7 // 8
         else:
-            backoff.left = backoff.waits = min(2 * backoff.waits + 1, LONGEST_BACKOFF)
+            backoff.left = backoff.waits = min(2 * backoff.waits + 1, MAX_BACKOFF)
             self.direct = False
         self.spins += 1
         return count
 
     cdef int rest(self) except -1:
-        """Make the calls of `Turn.at_rest`."""
+        """Run the callbacks of `Turn.at_rest`."""
         cdef Turn turn
         if self.resting:
             resting, self.resting = self.resting, {}
@@ -204,7 +202,7 @@ cdef class EpollLoop:
         return 0
 
     cdef int dispatch(self, PollEvent* events, int count) except -1:
-        """Call the writers and readers for these events. The readers share one turn."""
+        """Call the writers and readers for these events. The readers share one read cycle."""
         cdef int i
         cdef Turn turn
         cdef list turns = []
@@ -228,7 +226,7 @@ cdef class EpollLoop:
                         continue
                 except Exception as raised:
                     error = raised
-                if self.readers.get(fd) is reader:  # otherwise it has removed itself
+                if self.readers.get(fd) is reader:  # otherwise the reader has removed itself
                     self.remove(fd)
                     reader[2](error)
         finally:

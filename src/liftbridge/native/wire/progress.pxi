@@ -1,17 +1,14 @@
-# The offsets, times and rates of a replica, which each batch updates. Included by _wire.pyx.
+# The offsets, times and rates of a replica, which each batch updates.
+#
+# Uses: nothing
 
 cdef enum:
-    FIRST_ENTRIES = 16  # of a timeline
-    MOST_ENTRIES = 65536
+    INITIAL_ENTRIES = 16  # of a timeline
+    MAX_ENTRIES = 65536
     SHARED_ENTRIES = 1048576
     METER_SECONDS = 30
 
 cdef size_t shared_entries_left = SHARED_ENTRIES
-
-cdef struct Move:
-    int64_t end   # the offsets from the end of the move before up to this one
-    int64_t time  # when they were passed, or 0 if that is unknown
-
 
 cdef inline int64_t wall_clock() noexcept nogil:
     cdef timespec now
@@ -21,26 +18,21 @@ cdef inline int64_t wall_clock() noexcept nogil:
 
 @cython.final
 cdef class Timeline:
-    """Remembers when an offset of a replica has moved, such as the synced one. `liftbridge explain` shows that.
+    """The history of an advancing offset of a replica, such as the synced offset, for `liftbridge explain`.
 
-    No file has these times. A timeline has one entry for each move, however many messages it covers, and never a time
-    for an offset that it has not seen pass. It has at most MOST_ENTRIES, and beyond FIRST_ENTRIES each, all timelines
-    share SHARED_ENTRIES. One that cannot grow forgets its older half.
+    The times are kept only in memory. There is one entry per advance, however many messages it covers, and no time for
+    an offset whose advance was not observed. A timeline has at most MAX_ENTRIES entries, and those beyond its
+    INITIAL_ENTRIES come from a process-wide budget of SHARED_ENTRIES. A timeline that cannot grow drops its older half.
     """
-
-    cdef Move* moves
-    cdef size_t count
-    cdef size_t capacity
-    cdef int64_t end  # of the last move
 
     def __dealloc__(self):
         global shared_entries_left
-        if self.capacity > FIRST_ENTRIES:
-            shared_entries_left += self.capacity - FIRST_ENTRIES
+        if self.capacity > INITIAL_ENTRIES:
+            shared_entries_left += self.capacity - INITIAL_ENTRIES
         free(self.moves)
 
     cpdef int note(self, int64_t end, int64_t now) except -1:
-        """All offsets below `end` are passed at `now`, in ns since the epoch."""
+        """Record that the offset advanced to `end` at `now`, in ns since the epoch."""
         if end > self.end:
             if self.count == self.capacity:
                 self.make_room()
@@ -50,7 +42,7 @@ cdef class Timeline:
         return 0
 
     def continue_at(self, int64_t end) -> None:
-        """Offsets from `end` on are new. Those below it keep their times, or never get one."""
+        """Forget the times of offsets from `end` on. Earlier offsets keep their times, or never get one."""
         while self.count and self.moves[self.count - 1].end > end:
             self.count -= 1
         self.end = self.moves[self.count - 1].end if self.count else 0
@@ -69,14 +61,14 @@ cdef class Timeline:
 
     cdef int make_room(self) except -1:
         global shared_entries_left
-        cdef size_t capacity = 2 * self.capacity if self.capacity else FIRST_ENTRIES
-        cdef Move* grown
-        if capacity > MOST_ENTRIES or self.capacity > shared_entries_left:
+        cdef size_t capacity = 2 * self.capacity if self.capacity else INITIAL_ENTRIES
+        cdef TimelineEntry* grown
+        if capacity > MAX_ENTRIES or self.capacity > shared_entries_left:
             self.count //= 2
-            memcpy(self.moves, self.moves + self.count, self.count * sizeof(Move))
+            memcpy(self.moves, self.moves + self.count, self.count * sizeof(TimelineEntry))
             self.moves[0].time = 0  # it covers the forgotten offsets now
             return 0
-        grown = <Move*> realloc(self.moves, capacity * sizeof(Move))
+        grown = <TimelineEntry*> realloc(self.moves, capacity * sizeof(TimelineEntry))
         if grown == NULL:
             raise MemoryError
         shared_entries_left -= self.capacity
@@ -85,27 +77,19 @@ cdef class Timeline:
         return 0
 
 
-cdef struct Reading:
-    double time
-    int64_t messages  # that had passed by then
-    int64_t size
-
-
 @cython.final
 cdef class TrafficMeter:
-    """The messages and bytes per second that pass a partition in one direction. `now` is of the monotonic clock.
+    """The message and byte rates of a partition in one direction. `now` is a time of the monotonic clock.
 
     A meter keeps two readings, at least METER_SECONDS apart. So it needs no task, and an idle partition costs nothing.
     """
-
-    cdef Reading before, latest, total
 
     def __init__(self, now=None):
         self.before.time = self.latest.time = time.monotonic() if now is None else now
 
     cpdef void add(self, int64_t messages, int64_t size, double now) noexcept:
-        """Count what passes now."""
-        if now - self.latest.time >= 2 * METER_SECONDS:  # nothing has passed in the last period
+        """Count messages and their bytes."""
+        if now - self.latest.time >= 2 * METER_SECONDS:  # there was no traffic in the last period
             self.latest = self.total
             self.latest.time = now - METER_SECONDS
             self.rotate(now)
@@ -120,19 +104,16 @@ cdef class TrafficMeter:
         self.latest.time = now
 
     def rates(self, double now) -> tuple[float, float]:
-        """Return the messages and bytes per second, over half a minute to one and a half."""
+        """Return the messages and bytes per second, averaged over the last 30 to 90 seconds."""
         cdef double seconds
         self.add(0, 0, now)
-        seconds = max(now - self.before.time, 1.0)  # one message in the first moments is no high rate
+        seconds = max(now - self.before.time, 1.0)  # so that a single early message does not look like a high rate
         return (self.total.messages - self.before.messages) / seconds, (self.total.size - self.before.size) / seconds
 
 
 @cython.final
 cdef class EventTimes:
     """The first and the latest time of an event since the start of the server, in ns. 0 means never."""
-
-    cdef public int64_t first
-    cdef public int64_t latest
 
     cpdef void note(self, int64_t now) noexcept:
         """Record an event at `now`."""
@@ -142,12 +123,7 @@ cdef class EventTimes:
 
 @cython.final
 cdef class Histogram:
-    """Counts durations in buckets with these upper bounds, in seconds, and in one beyond them. `seconds` is their
-    sum."""
-
-    cdef tuple bounds
-    cdef readonly list counts
-    cdef readonly double seconds
+    """A histogram of durations, with one bucket per upper bound (in seconds) and one for longer durations."""
 
     def __init__(self, tuple bounds not None):
         self.bounds = bounds
@@ -164,28 +140,11 @@ cdef class Histogram:
 
 
 cdef class ReplicaProgress:
-    """How far a replica is, and when its log is synced.
+    """The high watermark, statistics and sync scheduling of a replica.
 
     This is the base of `ReplicaLog` (broker/partitions/replica_log.py), which documents the attributes and has the
     method `_on_sync_failed`.
     """
-
-    cdef public object stream
-    cdef public object model
-    cdef public object role
-    cdef public int64_t high_watermark
-    cdef public double active_at
-    cdef EventTimes _received
-    cdef readonly TrafficMeter stored, sent
-    cdef readonly Timeline sync_times, commit_times
-    cdef readonly object waiters
-    cdef dict waiting       # of `waiters`
-    cdef object flusher
-    cdef object _settings
-    cdef bint acks_need_sync  # these four follow from `settings`
-    cdef bint delays_syncs
-    cdef bint delays_batches
-    cdef uint64_t sync_bytes
 
     def __cinit__(self):
         self.high_watermark = -1
@@ -219,7 +178,7 @@ cdef class ReplicaProgress:
         self.sync_bytes = settings.sync_bytes
 
     cpdef int advance(self, int64_t high_watermark) except -1:
-        """Move the high watermark, unless it is there already, and serve subscribers."""
+        """Raise the high watermark if the new value is higher, and serve the waiting subscribers."""
         if high_watermark > self.high_watermark:
             self.high_watermark = high_watermark
             if self.waiting:

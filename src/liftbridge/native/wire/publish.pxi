@@ -1,70 +1,32 @@
-# The publish pipeline, which every message of `Publish`, `PublishAsync` and `PublishToSubject` passes. Included by
-# _wire.pyx.
+# The publish pipeline, which every message of `Publish`, `PublishAsync` and `PublishToSubject` goes through.
 #
-# `PublishCall.publish` has the steps. Each one passes a request, refuses it, or stops the call because something has to
-# be waited for. broker/api/publish_servicer.py does the waiting, and then offers the same request again.
+# `PublishCall.publish` runs the steps. Each step accepts a request, refuses it, or stops the call because it has to
+# wait for something. broker/api/publish_servicer.py does the waiting and then submits the same request again.
 #
 # Invariant: a request at which the call has stopped has had no effect, and has taken nothing from a quota.
+#
+# Uses: bytes, grpc, ttl, delays, envelope, reasons, plain, request, read_cycle, stream, direct, partition, unacked,
+# quota, routes
 
 cdef enum:
-    # PublishAsyncError.Code
-    ERROR_UNKNOWN = 0
-    ERROR_BAD_REQUEST = 1
-    ERROR_NOT_FOUND = 2
-    ERROR_INTERNAL = 3
-    ERROR_READONLY = 4
-    ERROR_INCORRECT_OFFSET = 5
-    ERROR_ENCRYPTION = 6
-    ERROR_PERMISSION_DENIED = 7
-    # How many routes and permissions a call keeps.
-    MAX_KNOWN = 1024
+    # How many routes and permissions a call caches.
+    MAX_CACHED_ROUTES = 1024
     # Space for a PUB command without subject, and for tags and lengths of the fields in an envelope.
     PUB_OVERHEAD = 160
-    # The maximum number of outstanding messages, and of unread bytes of answers, in an asynchronous call.
-    MOST_OUTSTANDING = 65536
-    MOST_ANSWERS = 4194304
+    # The maximum number of outstanding messages, and of unsent response bytes, in an asynchronous call.
+    OUTSTANDING_LIMIT = 65536
+    ANSWER_BYTES_LIMIT = 4194304
 
-MAX_OUTSTANDING = MOST_OUTSTANDING
-MAX_ANSWERS = MOST_ANSWERS
-
-
-cpdef enum Obstacle:
-    NO_OBSTACLE
-    PARTITION_NOT_READY  # it is paused, opening, or without a leader
-    ACK_INBOX_UNCHECKED  # the request names an inbox, which has to be checked and subscribed to
-    PAYLOAD_LIMIT        # the message exceeds the last known max_payload of NATS, which may have been raised
-    QUOTA_EXCEEDED
+MAX_OUTSTANDING = OUTSTANDING_LIMIT
+MAX_ANSWERS = ANSWER_BYTES_LIMIT
 
 
-cdef uint64_t NO_NUMBER = 0xFFFFFFFFFFFFFFFF
-
-cdef struct Place:
-    size_t stream  # its number in the call
-    int partition
-
-cdef struct Layout:  # of an envelope
-    size_t stream  # its number in the call
-    bint waits     # for an ack
-    size_t subject_length
-    size_t inbox_length
-    size_t size
-    PlainMessage plain
-    Py_ssize_t plain_block  # the size of the headers of its plain copy; 0 without one, -1 if they are invalid
-
-cdef enum:
-    # What has become of an ack.
-    ACK_ANSWERED = 0
-    ACK_IGNORED = 1
-    ACK_INVALID = 2
-
-cdef struct Name:
-    const uint8_t* data
-    size_t length
+NO_NUMBER = 0xFFFFFFFFFFFFFFFF
 
 
 @cython.final
 cdef class PublishCall(Intake):
-    """The messages of one gRPC publish call. Converts requests to NATS messages, and acks to responses.
+    """The state of one gRPC publish call, which converts requests to NATS messages and acks to responses.
 
     `inbox` receives the acks of this call. `slot` and `generation` in it identify the call for `AckRouter`. The call
     numbers its streams and its messages, and message M to stream N has the inbox `<inbox>-N-M`. Several streams may
@@ -72,63 +34,11 @@ cdef class PublishCall(Intake):
 
     A message whose partition has an open `DirectPath` goes to its sink instead of `upstream`, the connection to NATS.
 
-    As an `Intake`, it publishes requests without waiting, within the limits for outstanding messages. The answers go to
-    `outlet`, the `CallStream` of the call, if it is set and has space, and if nobody has set `awaited`. Otherwise the
-    method `answered` of the owner is called.
+    As an `Intake`, the call publishes requests inline, within the limits on outstanding messages. Responses go straight
+    to `outlet` if it is set and has room and `awaited` is false. Otherwise `owner.answered` is called.
 
     A `unary` call has one message and at most one answer, and its request may name an ack inbox.
-
-    Attributes:
-        permit: gets the name of a stream, and returns None if this call may publish to it, or the text of the refusal.
-            It is called once per stream and version of the routes. `denied` counts the refused messages.
-        meter: charges the messages to quotas. None without quotas.
-        silent: whether the caller of a unary call does not wait for an ack.
-        obstacle: why the call has stopped at a request. `blocked` has the stream, the partition and the correlation id
-            of that request.
-        limit_checked, inbox_checked: set by the owner when it has dealt with these obstacles.
-        failed: whether an answer was an error.
-        acks_of_others, other: the number of acks from other streams, and the stream that sent the first one.
     """
-
-    cdef RouteTable table
-    cdef readonly bytes inbox
-    cdef readonly uint64_t slot
-    cdef readonly uint64_t generation
-    cdef readonly SendBuffer upstream
-    cdef public object owner
-    cdef public CallStream outlet
-    cdef public bint awaited
-    cdef readonly bint unary
-    cdef public bint silent
-    cdef public object permit
-    cdef readonly uint64_t denied
-    cdef public Meter meter
-    cdef readonly Obstacle obstacle
-    cdef readonly tuple blocked
-    cdef public bint limit_checked
-    cdef public bint inbox_checked
-    cdef readonly bint failed
-    cdef readonly uint64_t acks_of_others
-    cdef Bytes other_name
-    cdef StreamRoute subject_route  # see `use_subject`
-    cdef dict known          # by name: a route, None without a stream, or the text of a refusal
-    cdef uint64_t known_version
-    cdef StreamRoute route   # the last one that was found
-    cdef dict streams        # the numbers of the streams by name
-    cdef list routes         # their routes by number
-    cdef Name* names         # their names by number; the keys of `streams` own the bytes
-    cdef size_t count
-    cdef size_t capacity
-    cdef StreamRoute sent    # the route of the last message
-    cdef size_t number       # of its stream
-    cdef Bytes publishes
-    cdef Bytes answers
-    cdef Unacked unacked
-    cdef uint64_t given_up   # all messages below this number were answered
-    cdef bint touched
-    cdef list filled         # the sinks that have messages for `store`, or None
-    cdef int64_t now         # ns, while there are such sinks
-    cdef bint full           # whether one of them has a full batch
 
     def __init__(
         self, owner, RouteTable table, bytes inbox, uint64_t slot, uint64_t generation, SendBuffer upstream not None,
@@ -141,7 +51,7 @@ cdef class PublishCall(Intake):
         self.generation = generation
         self.upstream = upstream
         self.unary = unary
-        self.unacked = Unacked()
+        self.unacked = UnackedMessages()
         self.known = {}
         self.known_version = table.version
         self.streams = {}
@@ -155,7 +65,7 @@ cdef class PublishCall(Intake):
 
     @property
     def other(self) -> bytes:
-        """The first stream whose ack did not count, or b""."""
+        """The name of the first other stream that sent an ack, or b""."""
         return PyBytes_FromStringAndSize(<char*> self.other_name.data, self.other_name.length)
 
     @property
@@ -174,12 +84,12 @@ cdef class PublishCall(Intake):
         return self.answers.length
 
     def use_subject(self, bytes subject, plain_recorders=()) -> None:
-        """Publish to a subject instead of a stream. The first ack of any stream is the answer, also if negative.
+        """Publish to a subject instead of a stream. The first ack of any stream is the response, even a negative one.
 
         `plain_recorders` has the `PlainRoute` and the id of each partition with `nats-plain` that records the subject.
         """
         self.subject_route = StreamRoute(b"", subject, 1, False)
-        self.subject_route.acked = True  # unknown, so refusals of NATS have to admit the doubt
+        self.subject_route.acked = True  # unknown, so an error from NATS must say that the outcome is in doubt
         if plain_recorders:
             self.subject_route.marks = b"".join([plain.mark for plain, _ in plain_recorders])
             self.subject_route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
@@ -194,8 +104,8 @@ cdef class PublishCall(Intake):
     def feed(self, frames, str failure=None) -> int:
         """Publish whole gRPC messages with publish requests, up to an `obstacle`. Returns how many bytes were used.
 
-        If `failure` is given, waiting for the partition of the first request has failed, and this is its answer.
-        Stops also before an invalid request. Raises ValueError if that is the first one.
+        If `failure` is given, waiting for the partition of the first request has failed, and that request gets
+        `failure` as its error. Also stops before an invalid request, and raises ValueError if it is the first one.
         """
         cdef Py_buffer view
         cdef size_t taken
@@ -214,7 +124,7 @@ cdef class PublishCall(Intake):
     def offer(self, bytes data) -> bool:
         """Publish or refuse one serialized PublishRequest. Returns False, without any effect, if it is invalid or has
         to wait."""
-        cdef Request request
+        cdef DecodedRequest request
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
         if not self.upstream.has_room() or decode_request(p, p + len(data), &request) < 0:
             return False
@@ -227,21 +137,21 @@ cdef class PublishCall(Intake):
         cdef size_t taken
         cdef const char* problem = NULL
         if (
-            not self.upstream.has_room() or self.unacked.waiting > MOST_OUTSTANDING
-            or self.answers.length > MOST_ANSWERS
+            not self.upstream.has_room() or self.unacked.waiting > OUTSTANDING_LIMIT
+            or self.answers.length > ANSWER_BYTES_LIMIT
         ):
             return 0
         taken = self.take(data, size, None, &problem)
         if self.answers.length:
-            self.tell()
+            self.send_answers()
         return taken
 
     cdef Py_ssize_t take(self, const uint8_t* data, size_t size, bytes failure, const char** problem) except -1:
-        """The work of `feed`. `problem` is set to what is wrong with the request at which it has stopped."""
+        """Implement `feed`. If a request is invalid, stop there and set `problem` to the error message."""
         cdef const uint8_t* p = data
         cdef const uint8_t* end = data + size
         cdef size_t length
-        cdef Request request
+        cdef DecodedRequest request
         self.obstacle = NO_OBSTACLE
         try:
             while p < end:
@@ -267,12 +177,12 @@ cdef class PublishCall(Intake):
 
     # -- the steps
 
-    cdef int publish(self, Request* request, bytes failure) except -1:
+    cdef int publish(self, DecodedRequest* request, bytes failure) except -1:
         """Publish a request, or answer it with an error. Returns the `Obstacle` if neither is possible yet."""
         cdef object found = self.find(request)
         cdef StreamRoute route
         cdef uint8_t flags
-        cdef Layout layout
+        cdef EnvelopeLayout layout
         cdef size_t size
         if found is None:
             return self.refuse(request, ERROR_NOT_FOUND, b"no such stream")
@@ -315,7 +225,7 @@ cdef class PublishCall(Intake):
             )
         self.measure(request, route, &layout)
         if layout.plain_block < 0:
-            return self.refuse(request, ERROR_BAD_REQUEST, UNFIT_HEADER)
+            return self.refuse(request, ERROR_BAD_REQUEST, INVALID_PLAIN_HEADER)
         size = max(layout.size, layout.plain_block + request.value_length)
         if size > self.upstream.max_message:
             if not self.limit_checked:
@@ -332,14 +242,14 @@ cdef class PublishCall(Intake):
         self.send(request, route, &layout)
         return NO_OBSTACLE
 
-    cdef object find(self, Request* request):
+    cdef object find(self, DecodedRequest* request):
         """Return the route of the requested stream, None if there is no such stream, or why the call may not use it."""
         cdef StreamRoute route = self.route
         cdef bytes name
         cdef object found
         if self.subject_route is not None:
             return self.subject_route
-        if self.known_version != self.table.version or len(self.known) >= MAX_KNOWN:
+        if self.known_version != self.table.version or len(self.known) >= MAX_CACHED_ROUTES:
             self.known.clear()
             self.known_version = self.table.version
         elif route is not None and request.stream_length == <size_t> len(route.name) \
@@ -359,15 +269,15 @@ cdef class PublishCall(Intake):
             self.route = found
         return found
 
-    cdef bytes check_delay(self, Request* request, StreamRoute route):
-        """Return why a delayed message would be removed before it is due, or None."""
-        cdef Delay delay = find_delay(request.start, request.end, 5, 0)
+    cdef bytes check_delay(self, DecodedRequest* request, StreamRoute route):
+        """Return an error message if a delayed message would be removed before it is due, otherwise None."""
+        cdef JobDelay delay = find_delay(request.start, request.end, 5, 0)
         if not delay.delay or route is self.subject_route:
             return None
         retention = 0 if self.table.retentions is None else self.table.retentions[route.name]
         return refusal_of_delay(delay, route.name, retention)
 
-    cdef int measure(self, Request* request, StreamRoute route, Layout* layout) except -1:
+    cdef int measure(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
         """Choose the subject and the inbox of a message, and compute its size."""
         layout.stream = self.number if route is self.sent else self.number_of(route)
         layout.waits = not self.silent and request.policy != POLICY_NONE
@@ -377,7 +287,7 @@ cdef class PublishCall(Intake):
         else:  # a message without an ack needs an inbox too, because the leader may refuse it
             layout.inbox_length = len(self.inbox) + 1 + decimal_size(layout.stream)
             if layout.waits:
-                layout.inbox_length += 1 + decimal_size(self.unacked.following())
+                layout.inbox_length += 1 + decimal_size(self.unacked.next_number())
         layout.size = (
             ENVELOPE_HEADER + number_size(<uint64_t> request.expected_offset) + field_size(request.key_length)
             + field_size(request.value_length) + field_size(request.stream_length) + field_size(layout.subject_length)
@@ -390,7 +300,7 @@ cdef class PublishCall(Intake):
 
     cdef Py_ssize_t number_of(self, StreamRoute route) except -1:
         """Return the number of a stream in this call."""
-        cdef Name* grown
+        cdef StreamName* grown
         cdef size_t capacity
         cdef object number = self.streams.get(route.name)
         if number is not None:
@@ -398,7 +308,7 @@ cdef class PublishCall(Intake):
             return number
         if self.count == self.capacity:
             capacity = 8 * self.capacity if self.capacity else 1
-            grown = <Name*> realloc(self.names, capacity * sizeof(Name))
+            grown = <StreamName*> realloc(self.names, capacity * sizeof(StreamName))
             if grown == NULL:
                 raise MemoryError
             self.names = grown
@@ -410,7 +320,7 @@ cdef class PublishCall(Intake):
         self.count += 1
         return self.count - 1
 
-    cdef int send(self, Request* request, StreamRoute route, Layout* layout) except -1:
+    cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
         """Append a PUB command with the request as a publish envelope, to the messages for NATS or to the copies."""
         cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
         # `DirectPath` recognizes a message by its inbox, but an inbox of the client need not be unique.
@@ -419,11 +329,11 @@ cdef class PublishCall(Intake):
             sink is not None and sink.path.is_open and not request.inbox_length
             and self.goes_directly(sink, layout.size)
         )
-        cdef Bytes* b = &self.table.copies.data if direct else &self.publishes
+        cdef ByteBuffer* b = &self.table.copies.data if direct else &self.publishes
         cdef size_t length = layout.size + (MARK_BYTES if direct else 0)
         cdef size_t start, payload
         cdef bytes prefix = b""
-        if layout.plain_block:  # first, so that NATS has the copy of each message that is stored through it
+        if layout.plain_block:  # sent first, so that NATS has the plain copy of every message stored through NATS
             put_plain(b, route.subject, route.marks, &layout.plain, layout.plain_block)
             if direct:
                 self.table.copies.added()
@@ -480,7 +390,7 @@ cdef class PublishCall(Intake):
                 self.store()
         return 0
 
-    cdef void put_inbox(self, Bytes* b, Request* request, Layout* layout) noexcept:
+    cdef void put_inbox(self, ByteBuffer* b, DecodedRequest* request, EnvelopeLayout* layout) noexcept:
         if request.inbox_length or not layout.inbox_length:
             put_field(b, 10, request.inbox, request.inbox_length)
             return
@@ -491,7 +401,7 @@ cdef class PublishCall(Intake):
         put_decimal(b, layout.stream)
         if layout.waits:
             put_byte(b, 45)
-            put_decimal(b, <size_t> self.unacked.following())
+            put_decimal(b, <size_t> self.unacked.next_number())
 
     cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:
         """Return whether a message of this size goes to the sink, whose path is open. If so, `store` has to follow."""
@@ -512,7 +422,7 @@ cdef class PublishCall(Intake):
         return True
 
     cdef int flush(self) except -1:
-        """Pass on the messages of a batch of requests. Their acks may arrive before this returns."""
+        """Send or store the messages of a batch of requests. Their acks may arrive before this returns."""
         if self.meter is not None:
             self.meter.end_batch()
         self.store()
@@ -524,10 +434,10 @@ cdef class PublishCall(Intake):
         return 0
 
     cdef int store(self) except -1:
-        """Have the messages appended that were added to sinks.
+        """Ask the owners of the sinks in `filled` to append the messages that were added directly.
 
-        The messages of all calls in a turn share a batch. Only a unary call that comes first has its own, because an
-        answer during its read saves it a stream.
+        All calls in a read cycle share a batch. The exception is a unary call that comes first: it gets its own batch,
+        because a response during the read spares it a stream object.
         """
         cdef Turn turn
         cdef bint at_once
@@ -551,8 +461,7 @@ cdef class PublishCall(Intake):
 
     # -- answers
 
-    cdef int tell(self) except -1:
-        """There are responses to send."""
+    cdef int send_answers(self) except -1:
         if (
             not self.awaited and self.outlet is not None
             and self.outlet.put_at_once(self.answers.data, self.answers.length)
@@ -566,14 +475,14 @@ cdef class PublishCall(Intake):
         """Return the publish responses since the last call, as gRPC messages."""
         return bytes_take(&self.answers) if self.answers.length else b""
 
-    cdef int refuse(self, Request* request, int code, bytes text) except -1:
+    cdef int refuse(self, DecodedRequest* request, int code, bytes text) except -1:
         if self.meter is not None:
             self.meter.paid = 0
         self.put_error(request.correlation, request.correlation_length, code, text)
         return NO_OBSTACLE
 
     cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, int code, bytes text) except -1:
-        cdef Bytes* b = &self.answers
+        cdef ByteBuffer* b = &self.answers
         cdef const char* reason = reason_code(code, text, NULL, 0)
         cdef size_t detail = number_size(code) + field_size(len(text)) + reason_code_size(reason)
         cdef size_t length = 2 + 1 + varint_size(detail) + detail + field_size(correlation_length)
@@ -603,15 +512,14 @@ cdef class PublishCall(Intake):
         return False
 
     def deliver(self, bytes envelope) -> None:
-        """Handle what has arrived on the inbox that the request of a unary call has named."""
+        """Handle a message on the ack inbox that the request of a unary call specified."""
         cdef const uint8_t* p = envelope
         cdef const uint8_t* ack = envelope_payload(p, len(envelope), TYPE_ACK)
         if ack == NULL or self.add_ack(ack, len(envelope) - (ack - p), 0, 0) == ACK_INVALID:
             self.fail_each(b"what arrived on the ackInbox is not an ack", NULL, 0, 0)
-        self.tell()
+        self.send_answers()
 
     cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil:
-        """Handle a serialized Ack for a message to stream `number`."""
         cdef const uint8_t* p = ack
         cdef const uint8_t* end = ack + length
         cdef const uint8_t* correlation = ack
@@ -619,8 +527,8 @@ cdef class PublishCall(Intake):
         cdef const uint8_t* reason = ack
         cdef size_t correlation_length = 0, stream_length = 0, reason_length = 0, size
         cdef uint64_t error = ACK_OK
-        cdef Field field
-        cdef Bytes* b = &self.answers
+        cdef ProtoField field
+        cdef ByteBuffer* b = &self.answers
         cdef SentMessage* sent = self.unacked.find(message)
         cdef uint64_t chosen = sent.partition if sent != NULL and sent.by_key else 0
         while p < end:
@@ -652,7 +560,7 @@ cdef class PublishCall(Intake):
             self.put_negative(correlation, correlation_length, error, reason, reason_length)
             return ACK_ANSWERED
         if self.unary:
-            correlation_length = 0  # it is only in the ack
+            correlation_length = 0  # a unary response has the correlation id only inside the ack
         size = 1 + varint_size(length) + length + field_size(correlation_length)
         if chosen:
             size += varint_size(CHOSEN_PARTITION_FIELD << 3) + varint_size(chosen)
@@ -678,35 +586,32 @@ cdef class PublishCall(Intake):
     # -- messages whose acks will not come
 
     def lose(self, str reason) -> None:
-        """No more acks will come. Answer each message that waits for one with an error, and call the owner."""
+        """Fail every unacked message with `reason` and notify the owner, because no more acks will arrive."""
         if self.unacked.waiting:
             self.fail_each(reason.encode(), NULL, 0, 0)
-            self.given_up = self.unacked.following()
-            self.tell()
+            self.given_up = self.unacked.next_number()
+            self.send_answers()
 
-    cdef size_t larger(self, size_t limit) noexcept:
-        """Return how many of the waiting messages are larger than this."""
+    cdef size_t count_larger(self, size_t limit) noexcept:
         cdef uint64_t number
         cdef SentMessage* message
         cdef size_t count = 0
-        for number in range(self.unacked.first, self.unacked.following()):
+        for number in range(self.unacked.first, self.unacked.next_number()):
             message = self.unacked.find(number)
             count += message != NULL and message.size > limit
         return count
 
     cdef int refuse_larger(self, size_t limit, str reason, str behind) except -1:
-        """NATS refuses messages larger than this. `behind` is the answer to later messages, or None."""
         cdef uint64_t last = self.fail_each(reason.encode(), NULL, limit + 1, 0)
         if last:
             if behind is not None:
                 self.fail_each(behind.encode(), NULL, 1, last)
-            self.tell()
+            self.send_answers()
         return 0
 
     cdef int refuse_subject(self, bytes subject, str reason, str doubt, set concerned) except -1:
-        """NATS refuses messages to this subject. Adds the routes with this subject to `concerned`."""
         cdef StreamRoute route
-        cdef Place place
+        cdef Destination place
         cdef bint failed = False
         if not self.unacked.waiting:
             return 0
@@ -721,15 +626,15 @@ cdef class PublishCall(Intake):
                 if self.fail_each(text.encode(), &place, 1, 0):
                     failed = True
         if failed:
-            self.tell()
+            self.send_answers()
         return 0
 
-    cdef uint64_t fail_each(self, bytes text, Place* place, size_t least, uint64_t since) except? 0:
-        """Answer waiting messages that have at least the size `least` and the number `since`. If `place` is not
-        NULL, answer only those to this place. Returns the number after the last of them, or 0 for none."""
+    cdef uint64_t fail_each(self, bytes text, Destination* place, size_t least, uint64_t since) except? 0:
+        """Fail the unacked messages with a size of at least `least`, a number of at least `since`, and, unless it is
+        NULL, the destination `place`. Returns the number after the last failed message, or 0 if there is none."""
         cdef uint64_t number, last = 0
         cdef SentMessage* message
-        for number in range(max(since, self.unacked.first), self.unacked.following()):
+        for number in range(max(since, self.unacked.first), self.unacked.next_number()):
             message = self.unacked.find(number)
             if message == NULL or message.size < least:
                 continue
@@ -746,7 +651,7 @@ cdef class PublishCall(Intake):
         self.unacked.forget()
 
 
-cdef int repeat_command(Bytes* b, size_t start, list prefixes) except -1:
+cdef int repeat_command(ByteBuffer* b, size_t start, list prefixes) except -1:
     """Repeat the last PUB command, whose subject begins at `start`, with each of these prefixes before the subject."""
     cdef size_t length = b.length - start
     cdef bytes prefix
@@ -757,16 +662,3 @@ cdef int repeat_command(Bytes* b, size_t start, list prefixes) except -1:
         put(b, PyBytes_AS_STRING(prefix), len(prefix))
         put(b, b.data + start, length)
     return 0
-
-
-cdef inline size_t decimal_size(uint64_t value) noexcept nogil:
-    cdef size_t size = 1
-    while value >= 10:
-        value //= 10
-        size += 1
-    return size
-
-
-cdef inline void put_grpc_prefix(Bytes* b, size_t length) noexcept nogil:
-    grpc_prefix_write(b.data + b.length, <uint32_t> length)
-    b.length += GRPC_PREFIX

@@ -1,35 +1,28 @@
-# The arithmetic of quotas, and their step in the publish pipeline. Included by _wire.pyx. broker/quotas/buckets.py
-# explains the buckets, and has everything that waits. Times are seconds on the clock of that module.
+# The arithmetic of quotas, and their step in the publish pipeline. broker/quotas/buckets.py explains the token buckets
+# and does the waiting. Times are seconds on the clock of that module.
+#
+# Uses: nothing
 
-cdef enum:
-    MAX_QUOTAS = 3  # of one call
-
-# For how long unused quota counts.
+# Unused quota accumulates for at most this many seconds.
 cdef double BURST = 1.0
 BURST_SECONDS = BURST
 
 
 @cython.final
 cdef class Bucket:
-    """The quota of one client or stream is spent until `spent_until`. `waiting` calls wait for their turn."""
+    """The token bucket of one client or stream. It is empty until `spent_until`, and `waiting` calls queue for it."""
 
     cdef readonly double spent_until
     cdef public int waiting
 
 
 cdef class Buckets:
-    """A rate per second that holds for each of many owners.
-
-    Attributes:
-        counts_messages: whether the rate is one of messages, and not of bytes.
-        of_streams: whether the owners are streams, and not clients.
-        slice: how much a call may take when it has its turn.
-    """
+    """A rate limit per second, with a separate token bucket for each owner (a client or a stream)."""
 
     cdef readonly int64_t rate
-    cdef public int64_t slice
-    cdef readonly bint counts_messages
-    cdef readonly bint of_streams
+    cdef public int64_t slice  # how much a call may take each time it reaches the front of the queue
+    cdef readonly bint counts_messages  # whether the rate is in messages rather than bytes
+    cdef readonly bint of_streams  # whether the owners are streams rather than clients
     cdef readonly dict buckets
 
     def __init__(self, int64_t rate, bint counts_messages, bint of_streams):
@@ -39,14 +32,14 @@ cdef class Buckets:
         self.buckets = {}
 
     cpdef double available_at(self, str owner, double now) except? -2:
-        """Return how much an owner has left. Below 0, calls have to wait."""
+        """Return the tokens in an owner's bucket. If the result is negative, calls have to wait."""
         cdef Bucket bucket = self.buckets.get(owner)
         if bucket is None:
             return self.rate * BURST
         return -1 if bucket.waiting else min(now - bucket.spent_until, BURST) * self.rate
 
     cpdef int charge_at(self, str owner, int64_t amount, double now) except -1:
-        """Count what a call has taken."""
+        """Take `amount` tokens from an owner's bucket."""
         cdef Bucket bucket = self.buckets.get(owner)
         if bucket is None:
             bucket = self.buckets[owner] = Bucket()
@@ -57,21 +50,12 @@ cdef class Buckets:
 
 @cython.final
 cdef class Meter:
-    """Charges the messages of one publish call to the quotas of its client and of their streams.
+    """The quota state of one publish call, which charges each message to the quotas of its client and its stream.
 
-    If a quota is spent, `due` is that quota, the owner and the amount. The task of the call waits for its turn, takes
-    the amount, and calls `note_paid`. The rest of the batch may then take a slice without waiting for other calls, so
-    that a task is not woken for each message.
+    If a quota is exhausted, `due` holds that quota, the owner and the amount. The call's task then queues for the
+    bucket, takes the amount, and calls `note_paid`. The rest of the batch may take up to one slice without queueing, so
+    that the task is not woken for each message.
     """
-
-    cdef tuple quotas
-    cdef str client
-    cdef object clock
-    cdef double now  # of the current batch, if `timed`
-    cdef bint timed
-    cdef unsigned paid  # a bit for each quota from which the next message has been taken
-    cdef int64_t allowance[MAX_QUOTAS]
-    cdef readonly tuple due
 
     def __init__(self, tuple quotas not None, str client not None, clock):
         assert len(quotas) <= MAX_QUOTAS
@@ -80,11 +64,10 @@ cdef class Meter:
         self.clock = clock
 
     def note_paid(self) -> None:
-        """What was `due` has been taken."""
+        """Record that the amount in `due` has been charged."""
         self.paid |= 1 << self.quotas.index(self.due[0])
 
     cdef bint charge(self, str stream, int64_t size) except -1:
-        """Take a message from all quotas. Returns False, and takes nothing, if one of them is spent."""
         cdef Buckets quota
         cdef int64_t amount
         cdef str owner

@@ -1,14 +1,11 @@
-# The field `reasonCode` of PublishAsyncError and Ack. Included by _wire.pyx.
+# The error codes of negative acks, and the field `reasonCode` of PublishAsyncError and Ack.
 #
-# Refusals travel between servers as a code and a text, also from earlier releases, so the reason comes from the table
-# in reasons.py. Only refused messages get here, and a repeated text costs one dictionary lookup.
+# Servers, including earlier releases, send a refusal as a code and a text, so the reason code is derived from the text
+# with the table in protocol/reasons.py. Only refused messages get here, and the result is cached.
+#
+# Uses: bytes
 
 from liftbridge.protocol.reasons import reason_in_text
-
-cdef enum:
-    REASON_CODE_FIELD = 1085
-    REASON_CODE_TAG_BYTES = 2
-    MAX_CACHED_REFUSALS = 256
 
 cdef tuple ERROR_NAMES = (  # of PublishAsyncError.Code, by number
     "UNKNOWN", "BAD_REQUEST", "NOT_FOUND", "INTERNAL", "READONLY", "INCORRECT_OFFSET", "ENCRYPTION_FAILED",
@@ -18,8 +15,37 @@ cdef dict reasons_by_refusal = {}
 cdef dict encoded_reasons = {}  # never cleared, because callers keep pointers into the values
 
 
+cdef int refusal_of(uint64_t error, const uint8_t* reason, size_t* length, const char** text) noexcept nogil:
+    if error == ACK_INCORRECT_OFFSET:
+        text[0] = "incorrect expected offset"
+        length[0] = 0
+        return ERROR_INCORRECT_OFFSET
+    if error == ACK_TOO_LARGE:
+        text[0] = "the message is larger than clustering.replication.max.bytes allows"
+        length[0] = 0
+        return ERROR_BAD_REQUEST
+    if error == ACK_ENCRYPTION:
+        text[0] = "the value could not be encrypted"
+        length[0] = 0
+        return ERROR_ENCRYPTION
+    if length[0] == 0:
+        text[0] = "the partition leader could not store the message"
+        return ERROR_UNKNOWN
+    text[0] = ""
+    if starts_with(reason, length[0], "the partition is readonly"):
+        return ERROR_READONLY
+    if starts_with(reason, length[0], "the message has ") or starts_with(reason, length[0], "the header ") \
+            or starts_with(reason, length[0], "the subject "):
+        return ERROR_BAD_REQUEST
+    text[0] = "the partition leader could not store the message: "
+    return ERROR_UNKNOWN  # a temporary error, such as a full disk: clients retry
+
+
+cdef inline bint starts_with(const uint8_t* data, size_t length, const char* words) noexcept nogil:
+    return length >= strlen(words) and memcmp(data, words, strlen(words)) == 0
+
+
 cdef const char* reason_code(int code, const char* text, const uint8_t* rest, size_t rest_length) noexcept with gil:
-    """Return the reason of a PublishAsyncError whose message is `text` followed by `rest`."""
     cdef bytes message = <bytes> text + PyBytes_FromStringAndSize(<const char*> rest, rest_length)
     cdef bytes found = reasons_by_refusal.get((code, message))
     if found is None:
@@ -31,7 +57,6 @@ cdef const char* reason_code(int code, const char* text, const uint8_t* rest, si
 
 
 cdef inline const char* reason_code_of_ack(uint64_t error, const uint8_t* reason, size_t length) noexcept nogil:
-    """Return the reason of an Ack with these fields `ackError` and `reason`; NULL for a positive one."""
     cdef const char* text = NULL
     cdef int code
     if error == ACK_OK:
@@ -41,12 +66,10 @@ cdef inline const char* reason_code_of_ack(uint64_t error, const uint8_t* reason
 
 
 cdef inline size_t reason_code_size(const char* reason) noexcept nogil:
-    """Return the size of the encoded field. Reasons are shorter than 128 bytes."""
     return 0 if reason == NULL else REASON_CODE_TAG_BYTES + 1 + strlen(reason)
 
 
-cdef inline void put_reason_code(Bytes* b, const char* reason) noexcept nogil:
-    """Append the field, for which the caller has reserved `reason_code_size` bytes."""
+cdef inline void put_reason_code(ByteBuffer* b, const char* reason) noexcept nogil:
     if reason != NULL:
         put_varint(b, (REASON_CODE_FIELD << 3) | 2)
         put_varint(b, strlen(reason))

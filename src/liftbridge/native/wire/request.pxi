@@ -1,37 +1,12 @@
-# Decodes publish requests, and chooses their partitions by key. Included by _wire.pyx.
+# Decodes publish requests, and chooses their partitions by key.
+#
+# Uses: bytes, envelope
 
 from zlib import crc32
 
-cdef enum:
-    PARTITION_BY_KEY = -2
-    CHOSEN_PARTITION_FIELD = 1080  # of PublishResponse
-
-
-cdef struct Request:
-    const uint8_t* start       # of the serialized request
-    const uint8_t* end
-    const uint8_t* key
-    size_t key_length
-    const uint8_t* value
-    size_t value_length
-    const uint8_t* stream
-    size_t stream_length
-    const uint8_t* correlation
-    size_t correlation_length
-    int64_t partition
-    bint by_key                # the server has chosen `partition`
-    int64_t policy
-    int64_t expected_offset
-    size_t headers_size        # all entries with tags and lengths
-    const uint8_t* inbox       # only unary calls use it
-    size_t inbox_length
-    Numbered numbered
-
-
-cdef int decode_request(const uint8_t* p, const uint8_t* end, Request* request) noexcept nogil:
-    """Decode a `PublishRequest`. Returns -1 if it is invalid."""
-    cdef Field field
-    memset(request, 0, sizeof(Request))
+cdef int decode_request(const uint8_t* p, const uint8_t* end, DecodedRequest* request) noexcept nogil:
+    cdef ProtoField field
+    memset(request, 0, sizeof(DecodedRequest))
     request.start = request.key = request.value = request.stream = request.correlation = request.inbox = p
     request.end = end
     while p < end:
@@ -74,18 +49,16 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, Request* request) 
     return 0
 
 
-cdef int choose_partition(Request* request, uint32_t partitions) except -1:
-    """Choose as client/_publish/partitioners.py and go-liftbridge do."""
+cdef int choose_partition(DecodedRequest* request, uint32_t partitions) except -1:
     cdef uint32_t checksum = crc32(request.key[:request.key_length])
     request.partition = checksum % partitions
     request.by_key = True
     return 0
 
 
-cdef void put_request_headers(Bytes* b, const Request* request) noexcept nogil:
-    """Write the headers of a request as those of a Message."""
+cdef void put_request_headers(ByteBuffer* b, const DecodedRequest* request) noexcept nogil:
     cdef const uint8_t* p = request.start
-    cdef Field field
+    cdef ProtoField field
     while request.headers_size and p < request.end:
         p = get_field(p, request.end, &field)
         if field.number == 5 and field.wire == 2:

@@ -1,36 +1,12 @@
-# Where the messages for each stream go, as publish calls need to know it. Included by _wire.pyx.
-
-cdef enum:
-    # Of a partition, in StreamRoute.flags.
-    ROUTE_READONLY = 1
-    ROUTE_WAITING = 2
-
+# The routing table that publish calls use to find the subject and the state of a stream's partitions.
+#
+# Uses: bytes, plain, direct
 
 cdef class StreamRoute:
     """The route of publishes to a stream.
 
-    `subject` is the base subject. The subject of partition N > 0 is `subject.N`. With `check_offsets`, the stream has
-    optimistic concurrency control, and a publish has to request an ack. A partition may be readonly. It may also be
-    paused or still opening: then a message would be lost, and the publisher has to wait. An `internal` stream only
-    accepts messages of the servers, which do not use this route. `acked` says whether a message was acked since NATS
-    last refused one. `sinks` has those of the partitions that this server leads, which may take messages directly.
-    With `plain`, NATS subscribers get plain copies, and the envelopes go to private subjects.
-
-    A route without a name leads to a subject, whichever streams record it.
+    A route with an empty name stands for a NATS subject, regardless of the streams that record it.
     """
-
-    cdef readonly bytes name
-    cdef readonly bytes subject
-    cdef readonly int partitions
-    cdef readonly bint check_offsets
-    cdef readonly bint internal
-    cdef readonly dict sinks
-    cdef readonly PlainRoute plain
-    cdef bytes marks    # for plain copies; None if subscribers get envelopes
-    cdef list prefixes  # without a name: those of the private subjects, if there are marks
-    cdef str quota_owner
-    cdef bint acked
-    cdef uint8_t* flags  # of each partition; NULL as long as none has any
 
     def __init__(
         self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False, PlainRoute plain=None,
@@ -49,7 +25,6 @@ cdef class StreamRoute:
         free(self.flags)
 
     cdef int partition_of(self, bytes subject) except -2:
-        """Return the partition with this subject, or -1."""
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(subject)
         cdef size_t length = len(self.subject)
         cdef uint64_t number = 0
@@ -81,14 +56,9 @@ cdef class StreamRoute:
 cdef class RouteTable:
     """The routes of all streams by name. Calls keep the route that they used last, until `version` changes.
 
-    `copies` has the copies of messages that were stored directly. They leave before later messages.
-    `retentions` returns for the name of a stream how long it keeps messages, in ns. Without it, that is for ever.
+    `copies` queues the NATS copies of directly stored messages, which are sent before any later message. `retentions`
+    maps a stream name to its retention in ns; if it is None, retention is unlimited.
     """
-
-    cdef public object retentions
-    cdef dict routes
-    cdef CopyQueue copies
-    cdef readonly uint64_t version
 
     def __init__(self, CopyQueue copies=None):
         self.routes = {}
@@ -114,5 +84,5 @@ cdef class RouteTable:
         return self.routes.get(name)
 
     def touch(self) -> None:
-        """Let every call request its routes and permissions again."""
+        """Invalidate the routes and permissions that publish calls have cached."""
         self.version += 1

@@ -1,51 +1,30 @@
-# The system calls and the TLS records of a connection. Included by _wire.pyx. `SocketConnection` in sockets.py is a
-# `SocketCore`, and has everything that waits.
+# The system calls and TLS records of a connection. The subclass `SocketConnection` (net/sockets.py) adds the async API.
 #
 # Invariants:
 # - Bytes are encrypted in the order in which they are sent, and only when they leave the send buffer.
 # - A read decrypts every complete record, because the poller only knows about bytes that are still in the socket.
-# - A failed write raises nothing. It shuts the socket down, so that the reader gets the rest and then the error.
+# - A failed write does not raise. It shuts the socket down, so the reader gets the remaining input and then the error.
+#
+# Uses: bytes, read_cycle
 
 cdef enum:
     MAX_READ_BYTES = 524288
-    # The size of a read, unless the previous one has filled it. A busy peer gets less time before the others.
+    # The size of a read, unless the previous read returned this much. It limits how long one busy peer
+    # delays the others.
     SMALL_READ_BYTES = 65536
     TLS_RECORD_BYTES = 16384
-    # The most that goes into a memory BIO at a time, because a BIO never shrinks.
+    # The maximum number of bytes written to a memory BIO at a time, because a BIO never shrinks.
     TLS_SLICE_BYTES = 65536
     # A read may also complete a record that the previous one has begun.
     PLAINTEXT_BYTES = MAX_READ_BYTES + 2 * TLS_RECORD_BYTES
 
-cdef extern from "Python.h":
-    object PyMemoryView_FromMemory(char* memory, Py_ssize_t size, int flags)
-    Py_buffer* PyMemoryView_GET_BUFFER(object view)
-    int PyBUF_READ
-
 
 cdef class SocketCore:
-    """Reads and writes a non-blocking socket, through TLS if there is a session.
+    """The synchronous reading and writing of a non-blocking socket, with optional TLS.
 
-    Subclasses define `wait_writable`, which has `on_writable` called when the socket has room; `schedule_turn`, which
-    runs a turn soon to flush what a task has written; and `break_off`, which gets the error of a write.
-
-    Attributes:
-        output: the send buffer.
-        session: the `ssl.SSLObject` after its handshake, or None. `tls_input` and `tls_output` are its memory BIOs.
-        at_eof: whether the peer has sent everything, or reading has failed.
-        error: the first error of the socket or the session, or None.
-        max_read: the maximum size of a read in bytes.
+    Subclasses define three methods. `wait_writable` arranges a call of `on_writable` when the socket has room,
+    `schedule_turn` schedules a read cycle to flush what a task has written, and `break_off` handles a write error.
     """
-
-    cdef readonly int fd
-    cdef readonly Turn turn
-    cdef readonly SendBuffer output
-    cdef public object session, tls_input, tls_output
-    cdef readonly bint at_eof
-    cdef public object error
-    cdef public size_t max_read
-    cdef bint read_was_full
-    cdef Bytes unsent  # what the socket has refused; encrypted, so nothing can overtake it
-    cdef size_t start  # of the rest of `unsent`
 
     def __init__(self, int fd, Turn turn not None):
         self.fd = fd
@@ -59,7 +38,7 @@ cdef class SocketCore:
         bytes_free(&self.unsent)
 
     def replace_output(self, SendBuffer output not None) -> SendBuffer:
-        """Continue with another send buffer, and return the old one. What was written to that is still sent here."""
+        """Switch to another send buffer and return the old one, whose queued bytes this connection still sends."""
         cdef SendBuffer old = self.output
         old.hand_over()
         old.count(-<int64_t> (self.unsent.length - self.start))
@@ -119,7 +98,8 @@ cdef class SocketCore:
             else:
                 size += count
                 self.at_eof = count == 0  # close_notify
-        # An alert, or the response to a key update. The reader is called even without data, to apply back-pressure.
+        # TLS may have produced an alert or a key update. The reader is then called even without data,
+        # to apply back-pressure.
         return buffer[:size] if self.send_tls_output() or size else None
 
     cdef void end_input(self, error):
@@ -130,7 +110,6 @@ cdef class SocketCore:
     # -- writing
 
     cdef int send(self, const uint8_t* data, size_t length) except -1:
-        """Send plaintext after everything that the connection has taken before."""
         cdef size_t done = 0
         if self.session is None:
             return self.transmit(data, length)
@@ -172,14 +151,15 @@ cdef class SocketCore:
             return
         self.start += sent
         self.output.count(-<int64_t> sent)
-        if self.start > left - sent:  # urgent writes could keep it from ever becoming empty
+        if self.start > left - sent:  # compact the buffer, because urgent writes could keep it from ever draining
             memmove(self.unsent.data, self.unsent.data + self.start, left - sent)
             self.start, self.unsent.length = 0, left - sent
         self.wait_writable()
         self.output.notify()
 
     cdef ssize_t write_socket(self, const uint8_t* data, size_t length) except -1:
-        """Return how many bytes the socket has accepted. A broken one discards them all."""
+        """Write to the socket and return the number of bytes it accepted. After an error, all bytes
+        count as accepted."""
         cdef ssize_t sent
         with nogil:
             sent = write_file(self.fd, data, length)

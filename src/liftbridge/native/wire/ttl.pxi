@@ -1,15 +1,13 @@
-# The time to live of a message: the header Nats-TTL, in an envelope or in a NATS message. Included by _wire.pyx.
+# The time to live (TTL) of a message, from the header Nats-TTL of an envelope or a NATS message.
 #
 # The value has the format of NATS (ADR-43): whole seconds, a duration such as 1h30m or 250ms, with or without a +, or
 # "never" in upper or lower case. A message with another value is refused.
-
-cdef enum:
-    TTL_BAD = -1
-    TTL_NONE = 0
+#
+# Uses: nothing
 
 cdef const char* TTL_HEADER = b"nats-ttl"
 cdef size_t TTL_HEADER_LENGTH = 8
-cdef int64_t LONGEST_TTL = <int64_t> 1 << 61  # 73 years, so that the sum with the current time cannot overflow
+cdef int64_t MAX_TTL = <int64_t> 1 << 61  # 73 years, so that the sum with the current time cannot overflow
 
 
 cdef inline bint is_header(const uint8_t* name, size_t length, const char* lower, size_t lower_length) noexcept nogil:
@@ -27,7 +25,7 @@ cdef inline bint is_ttl_header(const uint8_t* name, size_t length) noexcept nogi
 
 
 cdef int64_t duration_unit(const uint8_t** p, const uint8_t* end) noexcept nogil:
-    """Return the ns of the unit at `p`, and move `p` after it. 0 if there is none."""
+    """Return the duration unit at `p` in ns and advance `p` past it, or return 0 if there is no unit."""
     cdef size_t left = end - p[0]
     cdef int64_t unit = 0
     cdef size_t length = 2
@@ -59,7 +57,6 @@ cdef inline bint is_never(const uint8_t* p) noexcept nogil:
 
 
 cdef int64_t parse_ttl(const uint8_t* p, size_t length) noexcept nogil:
-    """Return a TTL in ns, TTL_NONE for "never" or no value, or TTL_BAD if it is invalid or not above zero."""
     cdef const uint8_t* end
     cdef int64_t total = 0, unit
     cdef double part
@@ -99,14 +96,14 @@ cdef int64_t parse_ttl(const uint8_t* p, size_t length) noexcept nogil:
             unit = duration_unit(&p, end)
             if unit == 0:
                 return TTL_BAD
-        if part * unit >= LONGEST_TTL or total + <int64_t> (part * unit) >= LONGEST_TTL:
+        if part * unit >= MAX_TTL or total + <int64_t> (part * unit) >= MAX_TTL:
             return TTL_BAD
         total += <int64_t> (part * unit)
     return total if total > 0 else TTL_BAD
 
 
 def ttl_of(name: str, bytes value not None) -> int:
-    """Return the TTL in one header, in ns. 0 if it is another header."""
+    """Return the TTL that a header sets, in ns, or 0 if it is not a valid Nats-TTL header."""
     cdef bytes encoded = name.encode()
     if not is_ttl_header(<const uint8_t*> PyBytes_AS_STRING(encoded), len(encoded)):
         return 0
@@ -114,7 +111,6 @@ def ttl_of(name: str, bytes value not None) -> int:
 
 
 cdef int64_t nats_header_ttl(const uint8_t* p, size_t length) noexcept nogil:
-    """Return the TTL in the header block of a NATS message, or TTL_NONE."""
     cdef const uint8_t* end = p + length
     cdef const uint8_t* line_end
     cdef const uint8_t* colon

@@ -1,29 +1,12 @@
-# The messages of a call that wait for their acks. Included by _wire.pyx.
+# Tracks the messages of a publish call that are waiting for their acks.
+#
+# Uses: bytes, request
 
-cdef struct SentMessage:
-    size_t correlation  # position of its correlation id, counted from the first byte ever stored
-    uint32_t length
-    bint waits
-    uint32_t stream     # the number of the stream in the call
-    int partition
-    bint by_key         # whether the server has chosen it
-    size_t size         # of its envelope; 0 if it was stored directly, so that NATS cannot refuse it
+cdef class UnackedMessages:
+    """The unacked messages of a publish call, indexed by message number, with their correlation ids.
 
-
-cdef class Unacked:
-    """Messages that wait for their acks, by number, with their correlation ids.
-
-    The number is in the inbox for the ack, so finding a message does not depend on how many wait.
+    The ack inbox contains the message number, so a lookup takes constant time.
     """
-
-    cdef SentMessage* messages
-    cdef size_t head
-    cdef size_t count
-    cdef size_t capacity
-    cdef uint64_t first      # number of messages[head]
-    cdef Bytes correlations
-    cdef size_t base         # of correlations.data[0]
-    cdef size_t waiting
 
     def __cinit__(self):
         bytes_init(&self.correlations)
@@ -32,12 +15,10 @@ cdef class Unacked:
         bytes_free(&self.correlations)
         free(self.messages)
 
-    cdef uint64_t following(self) noexcept:
-        """The number of the next message."""
+    cdef uint64_t next_number(self) noexcept:
         return self.first + (self.count - self.head)
 
-    cdef int add(self, const Request* request, size_t stream, size_t size) except -1:
-        """Add the next message."""
+    cdef int add(self, const DecodedRequest* request, size_t stream, size_t size) except -1:
         cdef SentMessage* grown
         cdef SentMessage* message
         cdef size_t capacity, gone
@@ -73,7 +54,6 @@ cdef class Unacked:
         return 0
 
     cdef SentMessage* find(self, uint64_t number) noexcept nogil:
-        """Return a message that waits for its ack, or NULL."""
         cdef SentMessage* message
         if number < self.first or number - self.first >= self.count - self.head:
             return NULL
@@ -81,7 +61,6 @@ cdef class Unacked:
         return message if message.waits else NULL
 
     cdef bint take(self, uint64_t number) noexcept nogil:
-        """An ack has arrived. Returns whether its message was waiting."""
         cdef SentMessage* message = self.find(number)
         if message == NULL:
             return False
@@ -95,7 +74,6 @@ cdef class Unacked:
         return True
 
     cdef void forget(self) noexcept nogil:
-        """Remove all messages."""
         self.first += self.count - self.head
         self.head = self.count = self.waiting = 0
         self.base += self.correlations.length

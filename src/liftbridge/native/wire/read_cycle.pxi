@@ -1,33 +1,24 @@
-# Read cycles, and the send buffers that are flushed at their end. Included by _wire.pyx.
+# Read cycles, the send buffers that are flushed at their end, and the server-wide limit on buffered bytes.
 #
-# Waking a task takes twice as long as the system call that sends a message. So a reader handles its data in a `Turn`,
-# one read cycle. The `SendBuffer` of each socket collects what is written meanwhile, and is flushed at the end of the
-# turn with one system call.
+# Waking a task takes twice as long as the system call that sends a message. A reader therefore handles its data inline,
+# in a read cycle (`Turn`). The `SendBuffer` of each socket collects what is written during the cycle, and is flushed
+# with one system call when the cycle ends.
 #
-# Invariant: a turn has no checkpoint.
-
-cdef extern from "<unistd.h>" nogil:
-    ssize_t write_file "write"(int fd, const void* data, size_t size)
-    ssize_t read_file "read"(int fd, void* data, size_t size)
-    int close_file "close"(int fd)
+# Invariant: a read cycle contains no Trio checkpoint.
+#
+# Uses: bytes, socket
 
 cdef enum:
-    # From this size on, a system call is cheaper than a copy into the send buffer.
+    # At this size and above, a system call is cheaper than a copy into the send buffer.
     DIRECT_WRITE_BYTES = 32768
+    MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `Account`
 
 
 cdef class Turn:
-    """The turns of the readers of one event loop. `with turn:` is one turn."""
+    """The handling of one socket read, with writes deferred to its end.
 
-    cdef readonly bint is_open
-    cdef list outgoing  # the send buffers to flush
-    cdef dict last
-    cdef dict calls
-    cdef dict resting  # see `at_rest`
-    cdef bint stored   # whether a publish call has stored a message directly in it
-    cdef bint polled   # whether the poller has begun it
-    cdef bint lingers  # see `linger`
-    cdef object buffer  # into which all connections read; a memoryview
+    All readers of an event loop share one instance, and each `with` block is one read cycle.
+    """
 
     def __cinit__(self):
         self.outgoing = []
@@ -42,13 +33,12 @@ cdef class Turn:
         self.end()
 
     cpdef int begin(self) except -1:
-        """Begin a turn."""
-        assert not self.is_open, "turns do not nest: nothing in a turn waits"
+        assert not self.is_open, "a read cycle is already open; code inside a read cycle must not await"
         self.is_open = True
         return 0
 
     cpdef int end(self) except -1:
-        """Send everything that was written in this turn."""
+        """End the read cycle: run its callbacks and flush the send buffers."""
         cdef SendBuffer each
         while self.last:
             last, self.last = self.last, {}
@@ -67,7 +57,7 @@ cdef class Turn:
         return 0
 
     def before_end(self, call) -> bool:
-        """Call `call` once before the turn ends, so that its writes are sent, too. Returns False outside of turns.
+        """Schedule `call` to run once before the send buffers are flushed. Returns False outside a read cycle.
 
         `call` must not raise.
         """
@@ -76,7 +66,7 @@ cdef class Turn:
         return self.is_open
 
     def later(self, call) -> bool:
-        """Call `call` once after everything was sent at the end of the turn. Returns False outside of turns.
+        """Schedule `call` to run once after the send buffers are flushed. Returns False outside a read cycle.
 
         `call` must not raise.
         """
@@ -85,12 +75,14 @@ cdef class Turn:
         return self.is_open
 
     def linger(self) -> None:
-        """Another server is about to send something. If the poller has begun this turn, it waits longer."""
+        """Ask the poller to wait longer after this read cycle, because another server is about to send data."""
         self.lingers = True
 
     cpdef int at_rest(self, call) except -1:
-        """Call `call` once in a turn of its own, when the poller waits for a sync or returns to Trio. So it handles
-        what many turns have gathered. Without the poller, it is called before this turn ends; outside of turns at once.
+        """Schedule `call` to run once, in its own read cycle, when the poller waits for a sync or returns to Trio.
+
+        One call can then handle the work of many read cycles. If the poller did not begin the current cycle, `call`
+        runs before the cycle ends; outside a cycle it runs immediately.
 
         `call` must not raise.
         """
@@ -101,37 +93,17 @@ cdef class Turn:
         return 0
 
     cdef int rest(self) except -1:
-        """The poller has nothing else to do."""
         self.last, self.resting = self.resting, {}
         self.begin()
         return self.end()
 
 
 cdef class SendBuffer:
-    """The bytes that wait for one connection.
+    """The outgoing bytes of one connection.
 
     Writing never blocks or fails: the writers limit the size, with `has_room` or flow control. A buffer can outlive
     its connection and continue on another one, as that of a NATS connection does.
-
-    Attributes:
-        queued: how many bytes the socket has not accepted yet, here and in the connection.
-        is_open: whether writers may use it. Without a connection, their bytes wait for the next one.
-        max_message: the maximum size of a message for the peer, in bytes.
-        limit: how many bytes may wait before `has_room` returns False.
-        closed_reason: what publishers are told while it is not open, or "".
     """
-
-    cdef Turn turn
-    cdef SocketCore connection
-    cdef Account account  # also counts `queued`, if it is set
-    cdef Bytes data
-    cdef bint due         # whether the end of the turn will flush it
-    cdef dict waiters
-    cdef readonly int64_t queued
-    cdef public bint is_open
-    cdef public size_t max_message
-    cdef public size_t limit
-    cdef public bytes closed_reason
 
     def __cinit__(self, Turn turn not None, *args, **kwargs):
         self.turn = turn
@@ -145,22 +117,23 @@ cdef class SendBuffer:
         return self.is_open and <size_t> self.queued < self.limit
 
     cpdef int write(self, bytes data) except -1:
-        """Send bytes after everything that waits."""
+        """Queue bytes for sending."""
         return self.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
 
     def write_urgent(self, bytes data not None) -> None:
-        """Send bytes before those that wait here for a full socket. They never interrupt an earlier write."""
+        """Send bytes ahead of those that are queued behind a full socket, but never in the
+        middle of an earlier write."""
         if self.connection is not None and self.connection.unsent.length:
             self.connection.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
         else:
             self.write(data)
 
     cdef int send(self, const uint8_t* data, size_t length) except -1:
-        """As `write`, for bytes in C."""
-        if length >= DIRECT_WRITE_BYTES and self.connection is not None:
-            self.flush()
-            if not self.connection.unsent.length:
-                return self.connection.send(data, length)
+        if length >= DIRECT_WRITE_BYTES and self.connection is not None and not self.connection.unsent.length:
+            # The queued bytes may end with the frame header of `data`. So `data` follows them to the connection even
+            # if they fill the socket; otherwise `write_urgent` could get between the two.
+            self.hand_over()
+            return self.connection.send(data, length)
         if bytes_reserve(&self.data, length) < 0:
             raise MemoryError("no memory for the send buffer")
         put(&self.data, data, length)
@@ -179,13 +152,12 @@ cdef class SendBuffer:
         return 0
 
     cdef int hand_over(self) except -1:
-        """Give all bytes to the connection."""
         cdef size_t length = self.data.length
-        if length:
+        if length and self.connection is not None:
             self.data.length = 0
             self.count(-<int64_t> length)
             self.connection.send(self.data.data, length)
-            if self.data.capacity > KEPT_BUFFER:
+            if self.data.capacity > IDLE_BUFFER_BYTES:
                 bytes_free(&self.data)
         return self.notify()
 
@@ -195,13 +167,13 @@ cdef class SendBuffer:
         return bytes_take(&self.data)
 
     def close(self) -> None:
-        """Discard the bytes, and wake those who wait for room."""
+        """Discard the queued bytes, and run the callbacks of `when_sent`."""
         self.is_open = False
         self.take()
         self.notify()
 
     def when_sent(self, call) -> None:
-        """Call `call` once, when fewer bytes wait or the buffer is closed. It must neither raise nor write."""
+        """Schedule `call` to run once when the queue shrinks or the buffer closes. It must not raise or write."""
         self.waiters[call] = None
 
     cdef int notify(self) except -1:
@@ -217,8 +189,36 @@ cdef class SendBuffer:
             self.account.unsent += change
 
     cdef void charge(self, Account account) noexcept:
-        """Count the waiting bytes on this account from now on."""
         cdef int64_t queued = self.queued
         self.count(-queued)
         self.account = account
         self.count(queued)
+
+
+cdef class Account:
+    """The request and response bytes that all connections of a server buffer, and the limits on them.
+
+    Below a limit, a connection may use any part of it. Above the limit, only connections that hold more than an equal
+    share are refused. The total therefore stays below roughly the limit plus MIN_SHARE_BYTES per connection, and a
+    connection that holds little is never refused.
+    """
+
+    def __init__(self, limits):
+        self.max_held = limits.max_held
+        self.max_unsent = limits.max_unsent
+        self.write_buffer = limits.write_buffer
+
+    cdef int64_t share(self, int64_t limit) noexcept:
+        cdef int64_t equal = limit // (2 * (self.connections if self.connections > 1 else 1))
+        return equal if equal > MIN_SHARE_BYTES else MIN_SHARE_BYTES
+
+    cpdef bint too_much(self, int64_t held) noexcept:
+        """Return whether a connection that holds `held` bytes of requests exceeds its share."""
+        return self.held > self.max_held and held > self.share(self.max_held)
+
+    cpdef int64_t write_room(self, int64_t unsent) noexcept:
+        """Return how many more response bytes a connection may buffer if it has `unsent` bytes already."""
+        cdef int64_t room = self.write_buffer
+        if self.unsent > self.max_unsent and self.share(self.max_unsent) < room:
+            room = self.share(self.max_unsent)
+        return room - unsent

@@ -1,0 +1,28 @@
+# The interfaces that the parts of _wire.pyx offer each other. A part that no other part uses has no .pxd file.
+
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+
+from liftbridge._log cimport Appender, BatchBuilder, KnownMessages
+
+include "wire/bytes.pxd"
+include "wire/grpc.pxd"
+include "wire/ttl.pxd"
+include "wire/delays.pxd"
+include "wire/envelope.pxd"
+include "wire/reasons.pxd"
+include "wire/nats_headers.pxd"
+include "wire/jetstream.pxd"
+include "wire/plain.pxd"
+include "wire/request.pxd"
+include "wire/read_cycle.pxd"
+include "wire/socket.pxd"
+include "wire/http2.pxd"
+include "wire/stream.pxd"
+include "wire/direct.pxd"
+include "wire/nats.pxd"
+include "wire/partition.pxd"
+include "wire/progress.pxd"
+include "wire/unacked.pxd"
+include "wire/quota.pxd"
+include "wire/routes.pxd"
+include "wire/publish.pxd"

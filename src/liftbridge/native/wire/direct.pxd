@@ -1,0 +1,57 @@
+cdef enum:
+    MARK_PARTITION = 20
+    MARK_BYTES = 43  # with tag and length
+    MARKED_START = 31  # the prefix shared by a partition's copies: envelope header, tag, length, stream, partition
+
+# Take the producer number of another stream's copy from its mark, so that a resent copy is deduplicated.
+cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept nogil
+
+
+cdef class CopyQueue:
+    cdef Turn turn
+    cdef SendBuffer upstream
+    cdef object flush  # `send_due`, bound once, so that a read cycle schedules it only once
+    cdef ByteBuffer data
+    cdef size_t sent
+    cdef bint due  # whether `flush` will be called
+    cdef public bint enabled  # whether all servers of the cluster understand copy marks
+    cdef readonly uint64_t generation  # incremented when the NATS connection is lost
+    cdef readonly uint32_t count  # how many copies wait for their confirmation
+    # The numbers of all copies, of resent copies, and of copies dropped as too large for NATS.
+    cdef readonly uint64_t total, repeated, dropped
+
+    cdef inline bint takes(self, size_t length) noexcept
+    # Count a copy that the caller has appended to `data`.
+    cdef int added(self) except -1
+    cdef int send_soon(self) except -1
+    cpdef int send(self) except -1
+
+    # Internal to this part:
+    cdef void drop_larger(self, size_t limit) noexcept
+
+
+cdef class DirectPath:
+    cdef CopyQueue copies
+    cdef uint64_t producer
+    cdef uint64_t number  # of the next copy
+    cdef uint64_t returning  # the number of the copy that has to return next
+    cdef ByteBuffer awaited  # the inbox of the last message through NATS, until it has arrived
+    cdef size_t awaited_size
+    cdef uint64_t generation  # `copies.generation` when the awaited message was sent
+    cdef size_t largest  # the largest message that NATS has delivered in this generation
+    cdef int64_t delivered_at  # when NATS last delivered the awaited message or a copy, ns
+    cdef int64_t distrusted_at  # when NATS last failed to deliver a copy, ns
+    cdef readonly bint is_open
+    cdef bint admitted  # whether the owner of the sink takes the requests of the current read
+
+    cpdef void close(self) noexcept
+    # Close the path until the message with this unique inbox has arrived through NATS.
+    cdef int await_arrival(self, const uint8_t* inbox, size_t length, size_t size) except -1
+    # Record that NATS delivered a message with this inbox, and open the path if it was the awaited one.
+    cdef inline void arrived(self, const uint8_t* inbox, size_t length, int64_t now) noexcept nogil
+    # Record that NATS delivered a copy with this mark, and close the path if an earlier copy is missing.
+    cdef inline void returned(self, const uint8_t* mark, int64_t now) noexcept nogil
+    # Return whether NATS would deliver a message of this size now, as far as is known.
+    cdef inline bint takes(self, size_t size, int64_t now) noexcept
+    # Begin the envelope of a copy. `start` is the result of `copy_mark`.
+    cdef void put_mark(self, ByteBuffer* b, const uint8_t* start) noexcept

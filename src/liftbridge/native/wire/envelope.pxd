@@ -1,0 +1,60 @@
+cdef enum:
+    ENVELOPE_HEADER = 8
+    ENVELOPE_HEADER_CRC = 12
+    TYPE_PUBLISH = 0
+    TYPE_ACK = 1
+    POLICY_LEADER = 0
+    POLICY_ALL = 1
+    POLICY_NONE = 2
+    # A PUB command with an ack inbox must not exceed the default limit of nats-server for a control line.
+    MAX_INBOX = 2048
+    MAX_HEADER_NAME = 32767
+    MAX_HEADERS = 32767
+    MARK_FIELD = 1100  # the field of Message that marks a NATS copy (direct.pxi)
+    MARK_CONTENT = 40  # the length of MARK_FIELD
+    PRODUCER_FIELD = 1001  # the first of the four fields of `ProducerNumber`, in PublishRequest and Message
+    NUMBER_BITS = 40  # equals PLACE_BITS in batch.h
+    MAX_UNACKED = 0xFFFFFF
+
+cdef uint8_t MAGIC[4]
+
+cdef struct ProducerNumber:  # the sequence number of a message among those of its producer
+    uint64_t producer  # 0 without a number
+    uint64_t number
+    uint32_t unacked  # how many earlier messages had no ack when this one was sent
+    uint32_t age  # ms since the first attempt to send the message
+
+cdef struct Envelope:
+    int64_t expected_offset
+    const uint8_t* key
+    Py_ssize_t key_length  # -1 = none
+    const uint8_t* value
+    size_t value_length
+    const uint8_t* inbox
+    size_t inbox_length
+    const uint8_t* correlation
+    size_t correlation_length
+    int64_t policy
+    uint32_t headers  # the number of headers
+    int headers_refused  # a name is too long, or there are too many
+    int64_t ttl  # ns, or TTL_NONE or TTL_BAD
+    bint json  # whether the publisher gets JetStream-style JSON acks
+    const uint8_t* stream  # the stream that the message was published to
+    size_t stream_length
+    bint relayed  # whether a server published it for a gRPC client; only servers set the subject
+    ProducerNumber numbered
+    const uint8_t* mark  # the mark of a NATS copy (direct.pxi), or NULL
+
+# Return whether protobuf can decode the bytes as an entry of a headers map.
+cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil
+# Decode the `Message` of a publish envelope. Returns 0, -1 if it is invalid, or -2 if out of memory.
+cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil
+# Return the protobuf in an envelope of type `kind`, or NULL if the data is not one: too short, wrong magic, version,
+# type, header length or CRC.
+cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t kind) noexcept nogil
+# Store `field` in `numbered` if it is one of the four producer number fields.
+cdef void get_numbered(const ProtoField* field, ProducerNumber* numbered) noexcept nogil
+cdef size_t numbered_size(const ProducerNumber* numbered) noexcept nogil
+cdef void put_numbered(ByteBuffer* b, const ProducerNumber* numbered) noexcept nogil
+# Pack the number and the count of unacked messages into 64 bits, as the log stores them.
+cdef uint64_t number_place(const ProducerNumber* numbered) noexcept nogil

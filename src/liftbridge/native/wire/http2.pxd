@@ -1,0 +1,79 @@
+cdef enum:
+    FRAME_HEADER = 9
+    FRAME_DATA = 0
+    # A WINDOW_UPDATE is sent when at least a quarter of the window has been consumed.
+    WINDOW_UPDATE_DIVISOR = 4
+
+cdef void put_frame_header(
+    uint8_t* out, size_t length, uint8_t kind, uint8_t flags, uint32_t stream_id,
+) noexcept
+cdef bytes window_update(uint32_t stream_id, int64_t increment)
+cdef bytes cut_into_frames(uint32_t stream_id, const uint8_t* data, size_t size, size_t max_frame_size)
+
+
+cdef class InboundStream:
+    cdef public bint ended  # whether the client has ended its side of the stream
+    cdef public bint finished  # whether the handler has stopped reading
+    cdef public int64_t receive_window  # how many bytes the client may send
+    cdef ByteBuffer inbound
+    cdef size_t start
+    cdef size_t fresh, padding  # bytes of data and of padding received since the last `on_data`
+    cdef bint touched
+
+    cpdef on_data(self)
+
+    # Internal to this part:
+    cdef int append(self, const uint8_t* data, size_t size, size_t padding) except -1
+
+
+cdef class RequestReader:
+    cdef dict streams
+    cdef Flow flow
+    cdef size_t max_frame_size
+    cdef object too_long
+    cdef ByteBuffer rest  # the incomplete frame at the end of the previous read
+    cdef object received  # a memoryview of the last read
+    cdef size_t taken  # how many of its bytes were moved to `rest`
+    cdef const uint8_t* p  # the bytes being parsed: `rest` or `received`
+    cdef size_t size
+    cdef size_t position
+    cdef list touched
+    cdef public int64_t window  # how many bytes the client may send on the connection
+    cdef public bint in_header_block  # set by the owner while only CONTINUATION frames may follow
+    cdef readonly bint progress  # whether the last call of `frames` has completed a frame
+    # If set, called with the stream id, header block and message of a unary request that arrived as one HEADERS and one
+    # DATA frame. It must handle the HEADERS, and returns whether it handled the DATA too.
+    cdef public object on_whole_call
+
+    # Internal to this part:
+    cdef int fill_rest(self, size_t wanted) except -1
+    cdef inline bint has_header(self) noexcept
+    cdef bint take_whole_call(self, const uint8_t* headers, size_t block_length, uint32_t stream_id) except -1
+    cdef int put_data(self, InboundStream stream, uint8_t flags, const uint8_t* data, size_t length) except -1
+    cdef int notify_streams(self) except -1
+    cdef int keep_rest(self) except -1
+
+
+cdef class Flow:
+    cdef readonly SendBuffer writer
+    cdef RequestReader reader
+    cdef readonly Account account
+    cdef public int64_t send_window  # how many bytes the client accepts
+    cdef public size_t frame_size  # the maximum size of a frame for the client
+    cdef readonly int64_t held  # bytes of requests that no handler has read
+    cdef public int64_t partial_bytes  # bytes of incomplete messages beyond the window, at most `max_partial_bytes`
+    cdef public int64_t max_partial_bytes
+    cdef public int64_t due_updates  # how many window updates the client may send before they count as a flood
+    cdef public bint answered  # set whenever a frame of a call is sent; the owner resets it
+    cdef bint due_ping  # whether DATA was sent since the last PING
+    cdef int64_t full_window
+    cdef int64_t owed
+
+    cpdef int64_t send_room(self) noexcept
+    cpdef bint hold(self, int64_t change) noexcept
+    cpdef int give_back(self, int64_t size) except -1
+    cpdef int write(self, bytes frames) except -1
+    cpdef int expect_updates(self, int64_t size, bint whole) except -1
+
+    # Internal to this part:
+    cdef bint handle_control_frame(self, const uint8_t* frame) except -1

@@ -1,0 +1,32 @@
+cdef enum:
+    # Reasons for refusing a message, in addition to the ACK_ errors.
+    WRONG_STREAM = 100
+    WRONG_SEQUENCE = 101
+    WRONG_ID = 102
+    UNSUPPORTED_HEADER = 103
+    UNREADABLE_HEADERS = 104
+
+cdef struct PublishConditions:
+    int status  # ACK_OK or UNREADABLE_HEADERS
+    # A header with an empty value counts as absent.
+    NatsHeader stream
+    NatsHeader sequence
+    NatsHeader message_id
+    NatsHeader unsupported
+    # The text that the error reply quotes: the unsupported header, or the id of the last message.
+    const uint8_t* named
+    size_t named_length
+
+# Append the headers like `add_nats_headers`, and collect the conditions among them.
+cdef int add_conditional_headers(
+    const uint8_t* block, size_t length, ByteBuffer* headers, PublishConditions* conditions,
+) noexcept nogil
+# Return whether the value of a header is this number in decimal digits.
+cdef bint is_number(const NatsHeader* header, uint64_t expected) noexcept nogil
+# Append a JetStream-style ack or error. Returns -1 if out of memory. `stream` is the JSON-encoded stream name.
+# `sequence` is that of the message, or of the last one when the message was refused. `reason` explains ACK_UNKNOWN. For
+# UNSUPPORTED_HEADER it is the header, for WRONG_ID the id of the last message.
+cdef int put_jetstream_ack(
+    ByteBuffer* b, const uint8_t* stream, size_t stream_length, int error, uint64_t sequence, bint duplicate,
+    const uint8_t* reason, size_t reason_length,
+) noexcept nogil

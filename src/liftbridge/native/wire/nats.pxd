@@ -1,0 +1,23 @@
+cdef class Sink:
+    cdef readonly object owner
+    cdef bint touched
+    cdef bint keeping  # whether to call `keep` first
+    cdef const uint8_t* mark  # messages that begin with it go to `drop_copy`; NULL for none
+    # The current message:
+    cdef int64_t ttl  # ns, or TTL_NONE or TTL_BAD
+    cdef size_t header_size  # of the NATS header block before the payload, or 0
+
+    # Add a message. Returns 1 if the owner must empty the sink first, otherwise 0.
+    cdef int add(
+        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
+        const uint8_t* payload, size_t payload_length, int64_t now,
+    ) except -1 nogil
+    cpdef on_messages(self)
+
+    # Internal to this part:
+    cdef int keep(
+        self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
+        const uint8_t* data, size_t header_size, size_t size,
+    ) except -1 nogil
+    cdef void reject(self) noexcept nogil
+    cdef void drop_copy(self, const uint8_t* payload, int64_t now) noexcept nogil

@@ -1,0 +1,26 @@
+cdef bytes INVALID_PLAIN_HEADER
+
+
+cdef class PlainRoute:
+    cdef readonly bytes prefix
+    cdef readonly bytes mark
+
+    cdef void put_prefix(self, ByteBuffer* b, size_t partition) noexcept
+
+
+cdef struct PlainMessage:
+    const uint8_t* fields  # of a serialized protobuf message
+    const uint8_t* end
+    uint64_t headers_field
+    const uint8_t* value
+    size_t value_length
+
+# Return the size of the header block of the plain copy, or -1 if NATS cannot represent a header.
+cdef Py_ssize_t plain_block_size(const PlainMessage* message, size_t marks_length) noexcept nogil
+# Append the HPUB command of a plain copy. `marks` has the mark of each stream that stores the envelope.
+cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage* message, size_t block_size) except -1
+# Return whether a NATS message is a plain copy with this mark. Its header block precedes its value.
+cdef bint is_plain_copy(
+    const uint8_t* mark, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
+    size_t block_size,
+) noexcept nogil

@@ -1,0 +1,69 @@
+cdef struct TimelineEntry:
+    int64_t end  # the entry covers the offsets from the previous entry's end up to this one
+    int64_t time  # when those offsets were reached, or 0 if that is unknown
+
+cdef int64_t wall_clock() noexcept nogil
+
+
+cdef class Timeline:
+    cdef TimelineEntry* moves
+    cdef size_t count
+    cdef size_t capacity
+    cdef int64_t end  # the end of the last entry
+
+    cpdef int note(self, int64_t end, int64_t now) except -1
+
+    # Internal to this part:
+    cdef int make_room(self) except -1
+
+
+cdef struct TrafficSample:
+    double time
+    int64_t messages  # the total at that time
+    int64_t size
+
+
+cdef class TrafficMeter:
+    cdef TrafficSample before, latest, total
+
+    cpdef void add(self, int64_t messages, int64_t size, double now) noexcept
+
+    # Internal to this part:
+    cdef void rotate(self, double now) noexcept
+
+
+cdef class EventTimes:
+    cdef public int64_t first
+    cdef public int64_t latest
+
+    cpdef void note(self, int64_t now) noexcept
+
+
+cdef class Histogram:
+    cdef tuple bounds
+    cdef readonly list counts
+    cdef readonly double seconds  # the sum of all durations
+
+    cpdef int note(self, double seconds) except -1
+
+
+cdef class ReplicaProgress:
+    cdef public object stream
+    cdef public object model
+    cdef public object role
+    cdef public int64_t high_watermark
+    cdef public double active_at
+    cdef EventTimes _received
+    cdef readonly TrafficMeter stored, sent
+    cdef readonly Timeline sync_times, commit_times
+    cdef readonly object waiters
+    cdef dict waiting  # `waiters.waiting`
+    cdef object flusher
+    cdef object _settings
+    cdef bint acks_need_sync  # this and the next three attributes are derived from `settings`
+    cdef bint delays_syncs
+    cdef bint delays_batches
+    cdef uint64_t sync_bytes
+
+    cpdef int advance(self, int64_t high_watermark) except -1
+    cdef int request_sync_of(self, Appender log) except -1

@@ -1,0 +1,106 @@
+cpdef enum Obstacle:
+    NO_OBSTACLE
+    PARTITION_NOT_READY  # the partition is paused, opening, or without a leader
+    ACK_INBOX_UNCHECKED  # the request names an inbox, which has to be checked and subscribed to
+    PAYLOAD_LIMIT  # the message exceeds the last known max_payload of NATS, which may have been raised
+    QUOTA_EXCEEDED
+
+cdef uint64_t NO_NUMBER  # the message number of an inbox that has none
+
+cdef struct Destination:
+    size_t stream  # the number of the stream in the call
+    int partition
+
+cdef struct EnvelopeLayout:
+    size_t stream  # the number of the stream in the call
+    bint waits  # whether the message expects an ack
+    size_t subject_length
+    size_t inbox_length
+    size_t size
+    PlainMessage plain
+    Py_ssize_t plain_block  # the size of the headers of its plain copy; 0 without one, -1 if they are invalid
+
+cdef enum:
+    # The results of `PublishCall.add_ack`.
+    ACK_ANSWERED = 0
+    ACK_IGNORED = 1
+    ACK_INVALID = 2
+
+cdef struct StreamName:
+    const uint8_t* data
+    size_t length
+
+
+cdef class PublishCall(Intake):
+    cdef RouteTable table
+    cdef readonly bytes inbox
+    cdef readonly uint64_t slot
+    cdef readonly uint64_t generation
+    cdef readonly SendBuffer upstream
+    cdef public object owner
+    cdef public CallStream outlet
+    cdef public bint awaited
+    cdef readonly bint unary
+    cdef public bint silent  # whether the caller of a unary call does not wait for an ack
+    # Called once per stream and route table version with the stream name. Returns None if this call may publish to the
+    # stream, otherwise the error message.
+    cdef public object permit
+    cdef readonly uint64_t denied  # how many messages `permit` has refused
+    cdef public Meter meter  # charges the messages to quotas; None without quotas
+    cdef readonly Obstacle obstacle  # why the call has stopped at a request
+    cdef readonly tuple blocked  # the stream, partition and correlation id of that request
+    cdef public bint limit_checked, inbox_checked  # set by the owner when it has dealt with these obstacles
+    cdef readonly bint failed  # whether any response was an error
+    cdef readonly uint64_t acks_of_others  # the number of acks from other streams on the same subject
+    cdef ByteBuffer other_name
+    cdef StreamRoute subject_route  # see `use_subject`
+    cdef dict known  # by name: a route, None without a stream, or the text of a refusal
+    cdef uint64_t known_version
+    cdef StreamRoute route  # the result of the last lookup
+    cdef dict streams  # the numbers of the streams by name
+    cdef list routes  # their routes by number
+    cdef StreamName* names  # their names by number; the keys of `streams` own the bytes
+    cdef size_t count
+    cdef size_t capacity
+    cdef StreamRoute sent  # the route of the last message
+    cdef size_t number  # the stream number of the last message
+    cdef ByteBuffer publishes
+    cdef ByteBuffer answers
+    cdef UnackedMessages unacked
+    cdef uint64_t given_up  # all messages below this number were answered
+    cdef bint touched
+    cdef list filled  # the sinks that have messages for `store`, or None
+    cdef int64_t now  # ns, valid while `filled` is set
+    cdef bint full  # whether a sink in `filled` has a full batch
+
+    # Send the pending responses inline if possible, otherwise notify the owner.
+    cdef int send_answers(self) except -1
+    # Handle a serialized Ack for a message to stream `number`.
+    cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil
+    # Return how many of the waiting messages are larger than this.
+    cdef size_t count_larger(self, size_t limit) noexcept
+    # Fail the unacked messages larger than `limit`, and the later ones with the error `behind` unless it is None.
+    cdef int refuse_larger(self, size_t limit, str reason, str behind) except -1
+    # Fail the unacked messages to a subject that NATS refuses, and add their routes to `concerned`.
+    cdef int refuse_subject(self, bytes subject, str reason, str doubt, set concerned) except -1
+
+    # Internal to this part:
+    cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
+    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, bytes failure, const char** problem) except -1
+    cdef int publish(self, DecodedRequest* request, bytes failure) except -1
+    cdef object find(self, DecodedRequest* request)
+    cdef bytes check_delay(self, DecodedRequest* request, StreamRoute route)
+    cdef int measure(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
+    cdef Py_ssize_t number_of(self, StreamRoute route) except -1
+    cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
+    cdef void put_inbox(self, ByteBuffer* b, DecodedRequest* request, EnvelopeLayout* layout) noexcept
+    cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1
+    cdef int flush(self) except -1
+    cdef int store(self) except -1
+    cdef int refuse(self, DecodedRequest* request, int code, bytes text) except -1
+    cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, int code, bytes text) except -1
+    cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil
+    cdef int put_negative(
+        self, const uint8_t* correlation, size_t length, uint64_t error, const uint8_t* reason, size_t reason_length,
+    ) except -1 nogil
+    cdef uint64_t fail_each(self, bytes text, Destination* place, size_t least, uint64_t since) except? 0

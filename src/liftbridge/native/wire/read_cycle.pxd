@@ -1,0 +1,57 @@
+cdef class Turn:
+    cdef readonly bint is_open
+    cdef list outgoing  # the send buffers to flush
+    cdef dict last  # the callbacks of `before_end`
+    cdef dict calls  # the callbacks of `later`
+    cdef dict resting  # the callbacks of `at_rest`
+    cdef bint stored  # whether a publish call has used the direct path in this cycle
+    cdef bint polled  # whether the poller began this cycle
+    cdef bint lingers  # see `linger`
+    cdef object buffer  # a memoryview of the receive buffer that all connections share
+
+    cpdef int begin(self) except -1
+    cpdef int end(self) except -1
+    cpdef int at_rest(self, call) except -1
+    # Run the callbacks of `at_rest`. The poller calls this when it is idle.
+    cdef int rest(self) except -1
+
+
+cdef class SendBuffer:
+    cdef Turn turn
+    cdef SocketCore connection
+    cdef Account account  # also counts `queued`, if it is set
+    cdef ByteBuffer data
+    cdef bint due  # whether the end of the read cycle will flush this buffer
+    cdef dict waiters
+    cdef readonly int64_t queued  # how many bytes the socket has not accepted yet, here and in the connection
+    cdef public bint is_open  # whether writers may use the buffer; without a connection, bytes wait for the next one
+    cdef public size_t max_message  # the maximum size of a message for the peer, in bytes
+    cdef public size_t limit  # how many bytes may be queued before `has_room` returns False
+    cdef public bytes closed_reason  # the error that publishers get while the buffer is closed
+
+    cpdef bint has_room(self) noexcept
+    cpdef int write(self, bytes data) except -1
+    # Queue bytes for sending, like `write`.
+    cdef int send(self, const uint8_t* data, size_t length) except -1
+    cpdef int flush(self) except -1
+    # Pass all queued bytes to the connection.
+    cdef int hand_over(self) except -1
+    cdef int notify(self) except -1
+    cdef inline void count(self, int64_t change) noexcept
+    # Count the queued bytes in `account` from now on.
+    cdef void charge(self, Account account) noexcept
+
+
+cdef class Account:
+    cdef public int64_t connections
+    cdef public int64_t held  # bytes of requests
+    cdef public int64_t unsent  # bytes of responses
+    cdef int64_t max_held
+    cdef int64_t max_unsent
+    cdef int64_t write_buffer
+
+    cpdef bint too_much(self, int64_t held) noexcept
+    cpdef int64_t write_room(self, int64_t unsent) noexcept
+
+    # Internal to this part:
+    cdef int64_t share(self, int64_t limit) noexcept

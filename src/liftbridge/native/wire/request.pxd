@@ -1,0 +1,30 @@
+cdef enum:
+    PARTITION_BY_KEY = -2
+    CHOSEN_PARTITION_FIELD = 1080  # of PublishResponse
+
+cdef struct DecodedRequest:
+    const uint8_t* start  # of the serialized request
+    const uint8_t* end
+    const uint8_t* key
+    size_t key_length
+    const uint8_t* value
+    size_t value_length
+    const uint8_t* stream
+    size_t stream_length
+    const uint8_t* correlation
+    size_t correlation_length
+    int64_t partition
+    bint by_key  # the server has chosen `partition`
+    int64_t policy
+    int64_t expected_offset
+    size_t headers_size  # the encoded size of all header entries
+    const uint8_t* inbox  # only unary calls use it
+    size_t inbox_length
+    ProducerNumber numbered
+
+# Decode a `PublishRequest`. Returns -1 if it is invalid.
+cdef int decode_request(const uint8_t* p, const uint8_t* end, DecodedRequest* request) noexcept nogil
+# Choose the partition by the CRC-32 of the key, as the Python client and go-liftbridge do.
+cdef int choose_partition(DecodedRequest* request, uint32_t partitions) except -1
+# Append the headers of a request as the headers field of a Message.
+cdef void put_request_headers(ByteBuffer* b, const DecodedRequest* request) noexcept nogil

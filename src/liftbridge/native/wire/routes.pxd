@@ -1,0 +1,29 @@
+cdef enum:
+    # The state of a partition, in StreamRoute.flags.
+    ROUTE_READONLY = 1
+    ROUTE_WAITING = 2  # paused or still opening: a message would be lost, so the publisher has to wait
+
+
+cdef class StreamRoute:
+    cdef readonly bytes name
+    cdef readonly bytes subject  # of partition 0; partition N has `subject.N`
+    cdef readonly int partitions
+    cdef readonly bint check_offsets  # optimistic concurrency control, which requires publishes to request an ack
+    cdef readonly bint internal  # whether only servers may publish; they do not use this route
+    cdef readonly dict sinks  # of the partitions that this server leads, for the direct path
+    cdef readonly PlainRoute plain  # if set, subscribers get plain copies and envelopes go to private subjects
+    cdef bytes marks  # for plain copies; None if subscribers get envelopes
+    cdef list prefixes  # for a subject route with `marks`: the prefixes of the private subjects
+    cdef str quota_owner
+    cdef bint acked  # whether a message was acked since NATS last refused one
+    cdef uint8_t* flags  # the ROUTE_ flags of each partition; NULL until one is set
+
+    # Return the partition with this subject, or -1.
+    cdef int partition_of(self, bytes subject) except -2
+
+
+cdef class RouteTable:
+    cdef public object retentions
+    cdef dict routes
+    cdef CopyQueue copies
+    cdef readonly uint64_t version

@@ -1,0 +1,31 @@
+cdef struct SentMessage:
+    size_t correlation  # position of its correlation id, counted from the first byte ever stored
+    uint32_t length
+    bint waits
+    uint32_t stream  # the number of the stream in the call
+    int partition
+    bint by_key  # whether the server chose the partition
+    size_t size  # the envelope size; 0 if it was stored directly, in which case NATS cannot refuse it
+
+
+cdef class UnackedMessages:
+    cdef SentMessage* messages
+    cdef size_t head
+    cdef size_t count
+    cdef size_t capacity
+    cdef uint64_t first  # number of messages[head]
+    cdef ByteBuffer correlations
+    cdef size_t base  # the position of correlations.data[0]
+    cdef size_t waiting
+
+    # Return the number that the next message will get.
+    cdef uint64_t next_number(self) noexcept
+    # Add the next message.
+    cdef int add(self, const DecodedRequest* request, size_t stream, size_t size) except -1
+    # Return a message that waits for its ack, or NULL.
+    cdef SentMessage* find(self, uint64_t number) noexcept nogil
+    # Remove a message because it was answered. Returns whether it was still waiting.
+    cdef bint take(self, uint64_t number) noexcept nogil
+    # Remove all messages.
+    cdef void forget(self) noexcept nogil
+    cdef const uint8_t* correlation(self, SentMessage* message) noexcept nogil
