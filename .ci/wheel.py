@@ -38,8 +38,8 @@ IN_SDIST = (
 )
 IN_WHEEL = (
     r"liftbridge/_log\..*\.so",
-    r"liftbridge/_wire\..*\.so",
-    r"liftbridge/_table\..*\.so",
+    r"liftbridge/native/_wire\..*\.so",
+    r"liftbridge/native/_table\..*\.so",
     r"liftbridge/bench/_load\..*\.so",
     r"liftbridge/_log\.pyi",
     r"liftbridge/_log\.pxd",
@@ -51,7 +51,7 @@ IN_WHEEL = (
     r"liftbridge/console/static/vendor/LICENSE\.preact",
     r"liftbridge-.*\.dist-info/licenses/LICENSE",
 )
-NOT_IN_WHEEL = re.compile(r".*\.(c|h|pyx|pxi|pyc)|tests/.*")
+NOT_IN_WHEEL = re.compile(r".*\.(c|h|pyx|pxi|pyc)|liftbridge/native/.*\.pxd|tests/.*")
 CONFIG = """
 listen: 127.0.0.1:0
 data.dir: data
