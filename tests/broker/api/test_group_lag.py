@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.broker.api.group_admin import Bounds
-from liftbridge.broker.api.group_lag import GroupLag, GroupLags
+from liftbridge.broker.api.group_lag import GroupLag, GroupLagMonitor
+from liftbridge.broker.api.partition_offsets import OffsetRange
 from liftbridge.broker.internal_streams.cursor_listing import GroupPositions
 
 
@@ -28,9 +28,9 @@ class Cluster:
         found.by_group["g"] |= {("orders", 0): self.handled, ("deleted", 0): 1}
         return found
 
-    async def bounds(self, streams: set[str]) -> dict[tuple[str, int], Bounds]:
+    async def bounds(self, streams: set[str]) -> dict[tuple[str, int], OffsetRange]:
         assert streams <= {"orders"}
-        return {("orders", 0): Bounds(0, 10)}
+        return {("orders", 0): OffsetRange(0, 10)}
 
     async def lags(self, positions, bounds):
         return {(where, offset): bounds[where].lag(offset) for where, offset in positions if where in bounds}
@@ -42,7 +42,7 @@ def cluster():
 
 
 async def test_lag_refresh_does_not_resume_a_paused_cursor_partition(cluster):
-    lags = GroupLags("own", cluster, cluster, cluster)
+    lags = GroupLagMonitor("own", cluster, cluster, cluster)
     await lags.refresh()
     assert lags.current == (GroupLag("g", "orders", 0, 6),)
     cluster.handled = 4
@@ -58,7 +58,7 @@ async def test_lag_refresh_does_not_resume_a_paused_cursor_partition(cluster):
 
 
 async def test_lag_is_reported_only_by_the_leader_of_the_cursors(cluster):
-    lags = GroupLags("own", cluster, cluster, cluster)
+    lags = GroupLagMonitor("own", cluster, cluster, cluster)
     await lags.refresh()
     cluster.partition.leader = "other"
     await lags.refresh()
@@ -66,4 +66,4 @@ async def test_lag_is_reported_only_by_the_leader_of_the_cursors(cluster):
 
 
 def test_lag_counts_stored_messages_after_the_position():
-    assert [Bounds(5, 10).lag(position) for position in (-2, -1, 3, 5, 9, 12)] == [5, 5, 5, 4, 0, 0]
+    assert [OffsetRange(5, 10).lag(position) for position in (-2, -1, 3, 5, 9, 12)] == [5, 5, 5, 4, 0, 0]

@@ -12,7 +12,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from secured import MODEL
 
 import liftbridge.client
-from liftbridge.broker.authz import Audit, Authorizer, identity_of
+from liftbridge.broker.authz import AuditLog, Authorizer, identity_of
 from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER, CLUSTER_RPCS, RECORD_SUBJECT, RPCS
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, queue_pb2
@@ -34,7 +34,7 @@ def authorizer(
     (directory / "model.conf").write_text(model)
     (directory / "policy.csv").write_text("\n".join(rules))
     files = directory / "model.conf", directory / "policy.csv"
-    return Authorizer(*files, audit=Audit(10, 100), groups=groups, namespace=namespace)
+    return Authorizer(*files, audit=AuditLog(10, 100), groups=groups, namespace=namespace)
 
 
 def request_of(method: str, resource: str):
@@ -228,7 +228,7 @@ def test_certificate_with_two_common_names_identifies_no_client():
 
 
 async def test_audit_log_limits_lines_per_client(autojump_clock, caplog):
-    audit = Audit(10, 30)
+    audit = AuditLog(10, 30)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(audit.run)
         for _ in range(100):

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from liftbridge.broker.authz import TokenClients, token_clients
+from liftbridge.broker.authz import TokenAuthenticator, token_clients
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode, Undecided
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER, Entry, TokenFileError
@@ -50,7 +50,7 @@ async def refused(clients, text, code=StatusCode.UNAUTHENTICATED):
 async def test_token_identifies_its_client(path):
     (one, first), (two, second) = (tokens.with_token(name, NEVER) for name in ("one", "two"))
     put(path, one, two)
-    clients = TokenClients(path)
+    clients = TokenAuthenticator(path)
     assert clients.identify(call(f"Bearer {first}")) == "one"
     assert clients.identify(call(f"bearer  {second}")) == "two"
     assert clients.identify(call(None)) is None
@@ -63,7 +63,7 @@ async def test_token_identifies_its_client(path):
 async def test_a_known_token_is_hashed_once(path, monkeypatch):
     entry, token = tokens.with_token("one", NEVER)
     put(path, entry)
-    clients, hashed = TokenClients(path), []
+    clients, hashed = TokenAuthenticator(path), []
     monkeypatch.setattr(
         token_clients, "digest_of", lambda text: hashed.append(text) or tokens.digest_of(text)
     )
@@ -76,7 +76,7 @@ async def test_a_known_token_is_hashed_once(path, monkeypatch):
 async def test_password_is_checked_once_and_in_a_thread(path, monkeypatch):
     entry, credentials = tokens.with_password("ann", NEVER, PASSWORD)
     put(path, entry)
-    clients, threads = TokenClients(path), []
+    clients, threads = TokenAuthenticator(path), []
     check = Entry.has_password
 
     def slowly(self, password):
@@ -102,7 +102,7 @@ async def test_password_is_checked_once_and_in_a_thread(path, monkeypatch):
 
 async def test_checks_of_wrong_passwords_are_limited(path, monkeypatch):
     put(path, tokens.with_password("ann", NEVER, PASSWORD)[0])
-    clients, gate = TokenClients(path), threading.Event()
+    clients, gate = TokenAuthenticator(path), threading.Event()
     running, most = [], []
 
     def wait(self, password):
@@ -142,7 +142,7 @@ async def test_token_is_valid_until_expiry_or_removal(path, monkeypatch):
     (short, first), (long, second) = (tokens.with_token("x", float(int(now) + each)) for each in (10, 100))
     password, third = tokens.with_password("ann", NEVER, PASSWORD)
     put(path, short, long, password)
-    clients = TokenClients(path)
+    clients = TokenAuthenticator(path)
     contexts = [call(f"Bearer {text}") for text in (first, second, third)]
     assert [await identified(clients, each) for each in contexts] == ["x", "x", "ann"]
     assert not clients.pass_expiry()
@@ -167,7 +167,7 @@ async def test_cache_of_wrong_tokens_is_bounded(path, monkeypatch):
     monkeypatch.setattr(token_clients, "_REMEMBERED", 3)
     made = [tokens.with_token(f"c{number}", NEVER) for number in range(5)]
     put(path, *(entry for entry, _ in made))
-    clients = TokenClients(path)
+    clients = TokenAuthenticator(path)
     for entry, token in made * 2:
         for spelled in ("Bearer", "bearer", "BEARER  "):
             assert clients.identify(call(f"{spelled} {token}")) == entry.name

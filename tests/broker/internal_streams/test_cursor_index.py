@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex
-from liftbridge.broker.internal_streams.cursor_positions import Position, encode
-from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, TableError
+from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, encode
+from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
 from liftbridge.broker.partitions.partition import State
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
@@ -29,7 +29,7 @@ class Log:
         self.reader = self
 
     def set(self, key: bytes, offset: int | None) -> None:
-        value = b"" if offset is None else encode("s", 0, key.decode(), Position(offset))
+        value = b"" if offset is None else encode("s", 0, key.decode(), CursorPosition(offset))
         self.messages.append(message_frame(api_pb2.Message(key=key, value=value).SerializeToString()))
 
     def read_frames(self, start: int, end: int, prefix: bytes, max_bytes: int) -> tuple[bytes, int]:
@@ -68,7 +68,7 @@ async def test_missing_cursor_costs_one_table_lookup(partition, tmp_path):
         reads, lookups = index.reads, index.table.lookups
         for number in range(100):
             position = await index.fetch(f"{name}{number}".encode())
-            assert position == (Position(number) if found else None)
+            assert position == (CursorPosition(number) if found else None)
         assert (index.reads, index.table.lookups) == (reads, lookups + 100)
 
 
@@ -79,9 +79,9 @@ async def test_last_position_wins_across_tables_and_log(partition, tmp_path):
         key = b"c%d" % chosen.randrange(2000)
         offset = None if chosen.random() < 0.1 else step
         partition.log.set(key, offset)
-        expected[key] = None if offset is None else Position(offset)
+        expected[key] = None if offset is None else CursorPosition(offset)
         if offset is not None and chosen.random() < 0.5:
-            index.stored(len(partition.log.messages) - 1, key, Position(offset))
+            index.stored(len(partition.log.messages) - 1, key, CursorPosition(offset))
         if step % 50 == 0:
             for asked in chosen.choices([*expected, b"never"], k=5):
                 assert await index.fetch(asked) == expected.get(asked)
@@ -94,11 +94,11 @@ async def test_unwritable_table_is_an_error_until_it_is_written(partition, tmp_p
         partition.log.set(b"c%d" % number, number)
     missing = tmp_path / "missing"
     index = CursorIndex(partition, MEMORY, missing)
-    with pytest.raises(TableError, match=r"cursors\.index\.max\.bytes cannot be kept in"):
+    with pytest.raises(CursorTableError, match=r"cursors\.index\.max\.bytes cannot be kept in"):
         await index.fetch(b"c1")
     assert not index.is_of(partition), "the next fetch begins anew"
     missing.mkdir()
-    assert await CursorIndex(partition, MEMORY, missing).fetch(b"c1") == Position(1)
+    assert await CursorIndex(partition, MEMORY, missing).fetch(b"c1") == CursorPosition(1)
 
 
 def test_table_memory_is_bounded(tmp_path):

@@ -7,8 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from queue_leader import Leader, started
 
-from liftbridge.core.queues.core import LOST_REPORT_TIME, MAX_UNCONFIRMED, MAX_UNHURRIED, RECENTLY_DEAD
+from liftbridge.core.queues.core import MAX_UNCONFIRMED, RECENTLY_DEAD
 from liftbridge.core.queues.delays import SECOND
+from liftbridge.core.queues.leases import LOST_REPORT_TIME, MAX_UNHURRIED
 from liftbridge.core.queues.state import Time
 from liftbridge.core.queues.stored import offsets_of, ranges_of
 from liftbridge.core.queues.table import Answer, QueueTable, Request

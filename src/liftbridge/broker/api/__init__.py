@@ -1,8 +1,9 @@
-"""What the server answers to clients, operators and monitoring.
+"""The gRPC services of the server, for clients, queue workers and operators.
 
-- `client_servicer.py` is the service of `liftbridge.client` and other clients. `metadata_responses.py` builds
-  its answers about streams and brokers, and `publish_servicer.py` has its RPCs that publish.
-- `cluster_servicer.py` is the service of `liftbridge cluster`. `admin.py` carries out changes, and
-  `cluster_status.py` builds the status.
-- `part.py` starts both. `server_health.py` collects the problems of all servers.
+- `client_servicer.py` implements the client API. `publish_servicer.py` has its publish RPCs, and
+  `metadata_responses.py` builds its responses about streams and brokers.
+- `queue_servicer.py` implements the service for work queues.
+- `cluster_servicer.py` implements the service for operators. It delegates to `admin.py` (elections and
+  reassignment), `stream_admin.py`, `group_admin.py` and one module for each of the other subjects.
+- `part.py` starts the services. `server_health.py` collects the problems of all servers.
 """

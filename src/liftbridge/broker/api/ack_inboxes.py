@@ -1,9 +1,9 @@
-"""Checks the ack inboxes that clients choose.
+"""Validates the ack inboxes that clients choose.
 
-The server sends the ack to that NATS subject with its own rights, and the ack has texts of the client. So an
-inbox must not be a subject of the servers. With authorization, no stream may record it either, because the
-client could write into streams that it may not publish to. Without authorization, every client may publish
-everywhere, and recording acks is a way to keep them.
+The server publishes the ack to that NATS subject with its own permissions, and the ack contains text from the
+client. An inbox therefore must not be one of the servers' own subjects. With authorization, it must not be
+the subject of a stream either, because the client could then write to a stream without permission. Without
+authorization, every client may publish everywhere, and recording acks in a stream is legitimate.
 
 Tests: tests/system/server/test_server_rights.py.
 """
@@ -18,8 +18,8 @@ from liftbridge.native._wire import RouteTable
 from liftbridge.net.rpc import CallContext, StatusCode, rpc_error
 
 
-class AckInboxes:
-    """Checks ack inboxes. The version of `routes` changes when a stream is created, changed or deleted."""
+class AckInboxValidator:
+    """A validator for ack inboxes. It caches the subjects of all streams until `routes.version` changes."""
 
     def __init__(
         self, namespace: str, state: ClusterState, routes: RouteTable, authorizer: Authorizer | None
@@ -32,10 +32,7 @@ class AckInboxes:
         self._version = -1
 
     def check(self, inbox: str, context: CallContext) -> None:
-        """Check the inbox of a call.
-
-        Raises MetadataError INVALID_ARGUMENT, and RpcFailedError PERMISSION_DENIED.
-        """
+        """Raise MetadataError for a malformed inbox, and PERMISSION_DENIED for a forbidden one."""
         check_ack_inbox(inbox.encode())
         if belongs_to_servers(inbox, self._namespace):
             text = f"ackInbox {shown(inbox)} belongs to the servers of this cluster"

@@ -1,10 +1,9 @@
-"""The changes that operators make to the cluster: elections, draining, reassignment, new partitions and
-rebalancing.
+"""Cluster administration: elections, draining, reassignment, adding partitions and rebalancing.
 
-An operator can ask any broker. That broker creates an operation from current metadata and commits it like
-any other (`metadata/controller.py`). If a change needs further operations, the controller continues with
-them by itself (`core/metadata/controller_decisions.py`), even after a change of controller. A call may
-therefore be cancelled or repeated at any time.
+An operator can call any server. That server builds an operation from the current metadata and commits it like
+any other (`metadata/controller.py`). If a change needs further operations, the controller proposes them on
+its own (`core/metadata/controller_decisions.py`), even after a controller failover. A call can therefore be
+cancelled or repeated at any time.
 
 Invariant: a broker that may lack committed messages becomes a leader only if the operator asks for an unclean
 election, or accepts the loss when removing a broker.
@@ -52,20 +51,22 @@ from liftbridge.core.metadata.validation import check_add_partitions
 from liftbridge.proto.cluster_pb2 import ElectedLeader
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
 
-# How long a call waits for new leaders. This is shorter than the timeout of clients, and the change
-# continues.
-MOVED_SECONDS = 5.0
-# How long a call then waits until the new leaders accept messages.
-READY_SECONDS = 2.0
-# The pause between two attempts to change leaders.
-AGAIN_SECONDS = 0.1
+# How long a call waits for new leaders. This is shorter than the client's timeout; the change itself
+# continues in the background.
+LEADER_CHANGE_TIMEOUT = 5.0
+# How long a call then waits for the new leaders to accept messages.
+READY_TIMEOUT = 2.0
+RETRY_DELAY = 0.1
 # The maximum number of leader changes in one operation.
-CHANGES_AT_ONCE = 1024
+MAX_CHANGES_PER_OPERATION = 1024
 
 
 class ClusterAdmin:
-    """Changes the cluster for operators. All methods raise MetadataError with the reason of a refusal. Its
-    code is INTERNAL when there is no controller."""
+    """The handler of operators' requests to change leaders, replicas and brokers.
+
+    All methods raise MetadataError if they refuse a request, with the code INTERNAL if there
+    is no controller.
+    """
 
     def __init__(self, metadata: Metadata, partitions: Partitions) -> None:
         self._controller = metadata.controller
@@ -76,31 +77,29 @@ class ClusterAdmin:
         self._streams = partitions.streams
 
     async def drain(self, broker: str, *, end: bool) -> None:
-        """Move all leaderships away from a broker, or allow it to lead again with `end`. Returns when it
-        leads nothing that another broker could lead, or after a time limit."""
+        """Move all leaderships away from a broker or, with `end`, allow it to lead again.
+
+        Returns when the broker leads no partition that another one could lead, or after a timeout.
+        """
         await self._controller.propose(MarkBroker(broker, Mark.DRAINED, end))
         if not end:
-            await self._wait(lambda: not _can_give_up(self._controller.state, broker))
+            await self._wait(lambda: not _has_movable_leadership(self._controller.state, broker))
 
     async def elect(self, stream: str, partitions: Sequence[int], leader: str) -> Sequence[ElectedLeader]:
-        """Make a broker the leader of partitions. With "" each partition gets its preferred leader.
+        """Make `leader` the leader of partitions. If it is empty, each partition gets its preferred leader.
 
         The broker also becomes the preferred leader, because the controller would otherwise move the
-        leadership back.
+        leadership back. An empty `stream` selects all partitions with a replica on `leader`, and empty
+        `partitions` select the whole stream.
 
-        Arguments:
-            stream: the name of the stream. "" means all streams, without the partitions that have no replica
-                on `leader`.
-            partitions: the partition ids. Empty means all partitions.
-
-        Returns the partitions that needed another leader, when they accept messages.
+        Returns the partitions that needed a new leader, once they accept messages.
         """
         await self._controller.refresh()
         state = self._controller.state
         _check_leader(state, leader)
         chosen = {
             (each.stream_id, partition.id): partition
-            for each, partition in _chosen(state, stream, partitions)
+            for each, partition in _selected_partitions(state, stream, partitions)
             if stream or not leader or leader in partition.replicas
         }
         wanted = {
@@ -110,18 +109,18 @@ class ClusterAdmin:
         }
         if leader:
             check_not_balancing(state)
-            await self._move(lambda state: self._preferring(state, chosen, leader))
-        with trio.move_on_after(MOVED_SECONDS):
-            # A leader refuses the transfer while another change is in progress, so this repeats.
-            while changes := self._possible(wanted):
-                for first in range(0, len(changes), CHANGES_AT_ONCE):
-                    await self._change_leaders(changes[first : first + CHANGES_AT_ONCE])
+            await self._move(lambda state: self._preference_moves(state, chosen, leader))
+        with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
+            # A leader refuses a transfer while another change is in progress, so retry.
+            while changes := self._possible_changes(wanted):
+                for first in range(0, len(changes), MAX_CHANGES_PER_OPERATION):
+                    await self._change_leaders(changes[first : first + MAX_CHANGES_PER_OPERATION])
                 await self._controller.refresh()
-                if self._possible(wanted):
-                    await trio.sleep(AGAIN_SECONDS)
-        return await self._elected(wanted)
+                if self._possible_changes(wanted):
+                    await trio.sleep(RETRY_DELAY)
+        return await self._election_results(wanted)
 
-    def _preferring(
+    def _preference_moves(
         self, state: ClusterState, partitions: Iterable[PartitionKey], leader: str
     ) -> list[tuple[Move, Reassignment]]:
         """Return the moves that make a broker the preferred leader of the partitions that it can lead."""
@@ -130,23 +129,26 @@ class ClusterAdmin:
         moves = []
         for where in partitions:
             stream = state.stream_by_id(where[0])
-            if stream is not None and not self._hindrance(where, leader):
+            if stream is not None and not self._obstacle(where, leader):
                 others = (each for each in stream.partitions[where[1]].target if each != leader)
                 moves.append(Move(stream.name, where[1], (leader, *others)))
         return placed_by_hand(state, moves)
 
-    def _possible(self, wanted: Mapping[PartitionKey, str]) -> list[LeaderChange]:
-        """Return the remaining changes that are possible now."""
+    def _possible_changes(self, wanted: Mapping[PartitionKey, str]) -> list[LeaderChange]:
+        """Return those of the wanted leader changes that are still pending and can be made now."""
         found = []
         for where, leader in wanted.items():
             partition = self._partition(where)
-            if partition is not None and partition.leader != leader and not self._hindrance(where, leader):
+            if partition is not None and partition.leader != leader and not self._obstacle(where, leader):
                 found.append(LeaderChange(*where, partition.epoch, leader))
         return found
 
     async def _change_leaders(self, changes: Sequence[LeaderChange]) -> None:
-        """Transfer the leadership of partitions. Those without a leader have to wait: the controller compares
-        their logs before it elects one, as a disk may have lost messages."""
+        """Transfer the leadership of the partitions that have a live leader.
+
+        The others have to wait for the controller, which compares the logs of their replicas before an
+        election, because a disk may have lost messages.
+        """
         led = []
         for change in changes:
             partition = self._partition((change.stream_id, change.partition))
@@ -156,22 +158,24 @@ class ClusterAdmin:
             await self._transfer.change_leaders(ChangeLeaders(tuple(led)))
 
     def _partition(self, where: PartitionKey) -> Partition | None:
-        """Return the current state of a partition. None if its stream was deleted."""
+        """Return the current state of a partition, or None if its stream was deleted."""
         stream = self._controller.state.stream_by_id(where[0])
         return None if stream is None else stream.partitions[where[1]]
 
-    async def _elected(self, wanted: Mapping[PartitionKey, str]) -> Sequence[ElectedLeader]:
-        """Return the results of an election when the leaders accept messages. `wanted` may contain "" as the
-        leader."""
+    async def _election_results(self, wanted: Mapping[PartitionKey, str]) -> Sequence[ElectedLeader]:
+        """Wait until the new leaders accept messages, and return the result for each partition.
+
+        An empty leader in `wanted` means that any leader is acceptable.
+        """
         found = []
         streams: dict[uuid.UUID, list[int]] = {}
-        for where, wish in wanted.items():
+        for where, wanted_leader in wanted.items():
             stream, partition = self._controller.state.stream_by_id(where[0]), self._partition(where)
             if stream is None or partition is None:
                 continue
             reason = ""
-            if not partition.leader or (wish and partition.leader != wish):
-                reason = self._hindrance(where, wish) or "it could not be changed now; try again"
+            if not partition.leader or (wanted_leader and partition.leader != wanted_leader):
+                reason = self._obstacle(where, wanted_leader) or "it could not be changed now; try again"
             else:
                 streams.setdefault(where[0], []).append(where[1])
             found.append(
@@ -179,7 +183,7 @@ class ClusterAdmin:
                     stream=stream.name, partition=partition.id, leader=partition.leader, refusal=reason
                 )
             )
-        with trio.move_on_after(READY_SECONDS):
+        with trio.move_on_after(READY_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for stream_id, partitions in streams.items():
                     stream = self._controller.state.stream_by_id(stream_id)
@@ -187,9 +191,11 @@ class ClusterAdmin:
                         nursery.start_soon(self._readiness.wait, stream, partitions)
         return found
 
-    def _hindrance(self, where: PartitionKey, leader: str) -> str:
-        """Return why a broker cannot lead a partition without data loss, or "". For the broker "", return why
-        no broker can."""
+    def _obstacle(self, where: PartitionKey, leader: str) -> str:
+        """Return why `leader` cannot lead a partition without data loss, or "" if it can.
+
+        If `leader` is empty, return why no broker can.
+        """
         partition, registry = self._partition(where), self._controller.state.registry
         if partition is None:
             return "the stream was deleted"
@@ -208,21 +214,23 @@ class ClusterAdmin:
         if registry.marked(leader):
             return f"{leader} is drained or being removed"
         if not registry.alive(leader):
-            return f"{leader} is not there"
+            return f"{leader} is down"
         eligible = partition.isr if partition.leader else partition.elr
         return "" if leader in eligible else f"{leader} is not in sync"
 
     async def elect_uncleanly(
         self, stream: str, partitions: Sequence[int], leader: str
     ) -> Sequence[ElectedLeader]:
-        """Elect a leader that may lack committed messages, for partitions without one: `leader`, or the most
-        complete available replica. Arguments and result are those of `elect`, for one stream."""
+        """Elect a leader that may lack committed messages, for the leaderless partitions of one stream.
+
+        If `leader` is empty, the most complete running replica is chosen. Returns the same as `elect`.
+        """
         await self._controller.refresh()
         state = self._controller.state
         _check_leader(state, leader)
         chosen = {
             (each.stream_id, partition.id): partition.epoch
-            for each, partition in _chosen(state, stream, partitions)
+            for each, partition in _selected_partitions(state, stream, partitions)
             if not partition.leader
         }
         if chosen and leader:
@@ -230,17 +238,16 @@ class ClusterAdmin:
             await self._controller.propose(ChangeLeaders(tuple(changes)))
         elif chosen:
             await self._sessions.force(chosen.keys())
-        return await self._elected(dict.fromkeys(chosen, leader))
+        return await self._election_results(dict.fromkeys(chosen, leader))
 
     # -- replicas and partitions
 
     async def reassign(self, moves: Sequence[Move]) -> Sequence[Move]:
-        """Start to move partitions to the given replicas. Returns the moves that have started. They continue
-        by themselves."""
+        """Start moving partitions to the given replicas, and return the moves that have started."""
         return await self._move(lambda state: placed_by_hand(state, moves, self._internal_factors))
 
     async def resize(self, stream: str, replication_factor: int) -> Sequence[Move]:
-        """Start to change the replication factor of a stream. Returns as `reassign` does."""
+        """Start changing the replication factor of a stream, and return the moves that have started."""
         return await self._move(
             lambda state: resized(state, stream, replication_factor, self._internal_factors)
         )
@@ -249,7 +256,7 @@ class ClusterAdmin:
         self, decide: Callable[[ClusterState], list[tuple[Move, Reassignment]]]
     ) -> Sequence[Move]:
         begun: list[Move] = []
-        with trio.move_on_after(MOVED_SECONDS):
+        with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
             while True:
                 wanted: list[Move] = []
 
@@ -266,12 +273,11 @@ class ClusterAdmin:
                 begun += [move for move, result in results if result.refusal is None]
                 if all(result.refusal is not Refusal.PARTITION_EPOCH for result in outcome.results):
                     return begun
-                # Some partitions have changed in between. Compute their moves again.
+                # Some partitions changed concurrently, so recompute their moves.
         return begun
 
     async def add_partitions(self, name: str, partitions: int) -> None:
-        """Increase the number of partitions of a stream to `partitions`. Returns when the new ones accept
-        messages."""
+        """Grow a stream to `partitions` partitions, and wait until the new ones accept messages."""
 
         def operation(state: ClusterState) -> AddPartitions | None:
             stream = state.stream(name)
@@ -294,14 +300,14 @@ class ClusterAdmin:
         stream = await self._controller.change(operation)
         if stream is not None:
             assert isinstance(stream, Stream), stream
-            with trio.move_on_after(MOVED_SECONDS):
+            with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
                 await self._readiness.wait(stream)
 
     async def remove(self, broker: str, *, end: bool, accept_loss: bool = False) -> Sequence[ElectedLeader]:
-        """Start to remove a broker permanently, or keep it with `end`. This continues by itself.
+        """Start removing a broker permanently or, with `end`, cancel its removal.
 
-        With `accept_loss`, partitions that no running broker has completely get a leader nevertheless: the
-        most complete running replica, or else a new, empty one. Returns these partitions.
+        With `accept_loss`, partitions without a complete replica on a running broker still get a leader: the
+        most complete running replica, or else a new, empty one. Returns those partitions.
         """
         if end:
             await self._controller.propose(MarkBroker(broker, Mark.REMOVED, end=True))
@@ -317,12 +323,14 @@ class ClusterAdmin:
         return given_up
 
     async def _give_up_stranded(self, broker: str) -> Sequence[ElectedLeader]:
-        """Force an election for the partitions that are lost with a broker. A repeated call continues where
-        an interrupted one stopped."""
+        """Force an election for the partitions that would be lost with a broker.
+
+        A repeated call continues where an interrupted one stopped.
+        """
         chosen: dict[PartitionKey, str] = {}
 
         def operation(state: ClusterState) -> ReassignPartitions | None:
-            # No message is given up for a removal that would be refused for another reason.
+            # Do not give up any messages if the removal would be refused for another reason.
             if reason := lack_of_brokers(broker, state.streams.values(), state.registry):
                 raise refusal(broker, reason)
             found = stranded(broker, state.streams.values(), state.registry)
@@ -333,11 +341,10 @@ class ClusterAdmin:
         await self._controller.change(operation)
         if chosen:
             await self._sessions.force(chosen.keys())
-        return await self._elected(chosen)
+        return await self._election_results(chosen)
 
     async def rebalance(self, *, dry_run: bool) -> Sequence[Move]:
-        """Start to distribute replicas and leaderships evenly. Returns the planned moves. With `dry_run`
-        nothing moves."""
+        """Start distributing replicas and leaderships evenly, unless `dry_run`. Returns the planned moves."""
         await self._controller.refresh()
         state = self._controller.state
         streams, brokers = list(state.streams.values()), list(state.brokers.values())
@@ -353,21 +360,21 @@ class ClusterAdmin:
         return moves
 
     async def end_rebalancing(self) -> None:
-        """Start no more moves for rebalancing. Those that have started continue."""
+        """Stop rebalancing. Moves that have already started continue."""
         await self._controller.propose(Balance(end=True))
 
     async def _wait(self, done: Callable[[], bool]) -> None:
-        """Wait until the metadata meets a condition, or until the time limit."""
+        """Wait until the metadata satisfies `done`, or until the timeout."""
         consensus = self._controller.consensus
-        with trio.move_on_after(MOVED_SECONDS), suppress(NotLeadingError):  # the server stops
+        with trio.move_on_after(LEADER_CHANGE_TIMEOUT), suppress(NotLeadingError):  # raised at shutdown
             while not done():
                 await consensus.wait_applied(consensus.applied + 1)
 
 
-def _chosen(
+def _selected_partitions(
     state: ClusterState, name: str, partition_ids: Sequence[int]
 ) -> Iterator[tuple[Stream, Partition]]:
-    """Yield the partitions that a request names. Raises MetadataError NOT_FOUND."""
+    """Yield the partitions that a request selects. Raises MetadataError NOT_FOUND."""
     for stream in [state.stream(name)] if name else state.streams.values():
         for partition_id in chosen_partitions(stream, partition_ids if name else ()):
             yield stream, stream.partitions[partition_id]
@@ -385,8 +392,8 @@ def _check_leader(state: ClusterState, leader: str) -> None:
         )
 
 
-def _can_give_up(state: ClusterState, broker: str) -> bool:
-    """Whether a broker leads a partition that another one could lead."""
+def _has_movable_leadership(state: ClusterState, broker: str) -> bool:
+    """Return whether a broker leads a partition that another broker could lead."""
     return any(
         partition.leader == broker and any(map(state.registry.serves, partition.isr))
         for stream in state.streams.values()

@@ -1,10 +1,9 @@
-"""The servicer of the client API `proto.API`: every RPC, the order of its checks, and the status of each
-failure.
+"""The servicer of the client API `proto.API`.
 
-The methods validate requests and convert between protobuf and the objects of the server. The work is done by
-the controller (metadata) and the subscriptions. A `MetadataError` becomes the status of the call. Calls for a
-leader or a coordinator go through the forwarder (`broker/forwarding`). An RPC that is not overridden here is
-not supported, and the gRPC layer answers UNIMPLEMENTED.
+Its methods validate requests and convert between protobuf and the server's objects; the controller and the
+subscriptions do the actual work. A `MetadataError` becomes the status of the call. Calls that need a
+partition leader or a group coordinator go through the forwarder (`broker/forwarding`). The gRPC layer
+responds with UNIMPLEMENTED to any RPC that is not overridden here.
 
 Tests: tests/system/server/test_server_streams.py, tests/system/conformance/test_statuses.py.
 """
@@ -17,8 +16,8 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.api.group_starts import GroupStarts
-from liftbridge.broker.api.metadata_responses import MetadataResponses, describe_partition
+from liftbridge.broker.api.group_starts import GroupStartWriter
+from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.api.open_subscriptions import OpenSubscriptions
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.stream_admin import warn_about_overlap
@@ -27,7 +26,7 @@ from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
-from liftbridge.broker.internal_streams.cursors import Cursors
+from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroups
 from liftbridge.broker.partitions.frame_cache import FrameCache
 from liftbridge.broker.partitions.part import Partitions
@@ -58,25 +57,25 @@ from liftbridge.net.rpc import (
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# How long CreateStream waits for the leaders when the caller sets no deadline.
-LEADERS_SECONDS = 5.0
-# How long a call about an unknown partition waits for the controller, which may know it.
-REFRESH_SECONDS = 1.0
+# How long CreateStream waits for the partition leaders to subscribe to NATS.
+LEADER_TIMEOUT = 5.0
+# How long a call about an unknown partition waits for newer metadata from the controller.
+REFRESH_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge")
 
 
 class ApiServicer(PublishServicer):
-    """The service `proto.API`. Its base class has the RPCs that publish."""
+    """The implementation of `proto.API`. The publish RPCs are in the base class."""
 
     def __init__(
         self,
         parts: Parts,
-        cursors: Cursors,
+        cursors: CursorStore,
         groups: ConsumerGroups,
-        group_starts: GroupStarts,
+        group_starts: GroupStartWriter,
         subscriptions: OpenSubscriptions,
-        metadata: MetadataResponses,
+        metadata: MetadataResponseBuilder,
         forwarder: Forwarder,
     ) -> None:
         super().__init__(parts)
@@ -92,8 +91,8 @@ class ApiServicer(PublishServicer):
         self._subscriptions = subscriptions
         self._metadata = metadata
         self.forwarder = forwarder
-        self._refresh = CoalescedCall(partial(controller.refresh, REFRESH_SECONDS))
-        self._shared = FrameCache(config.streams.read_cache_max_bytes)
+        self._refresh = CoalescedCall(partial(controller.refresh, REFRESH_TIMEOUT))
+        self._frame_cache = FrameCache(config.streams.read_cache_max_bytes)
 
     # -- streams ---------------------------------------------------------------------------------------
 
@@ -117,11 +116,11 @@ class ApiServicer(PublishServicer):
         )
         if with_comma := [each for each in stream.subjects if "," in each]:
             logger.warning(
-                "stream %s records the one NATS subject %s: a comma is a part of it, and separates nothing",
+                "stream %s records the single NATS subject %s: the comma is part of it, not a separator",
                 shown(stream.name),
                 shown(with_comma[0]),
             )
-        with trio.move_on_after(LEADERS_SECONDS):
+        with trio.move_on_after(LEADER_TIMEOUT):
             await self._readiness.wait(stream)
         return api_pb2.CreateStreamResponse(warnings=warn_about_overlap(self._streams, stream))
 
@@ -224,8 +223,8 @@ class ApiServicer(PublishServicer):
                 and input_message.startPosition == api_pb2.OFFSET
                 and input_message.startOffset > partition.data.log.next_offset
             ):
-                # The client may have published without acks. Its messages have to arrive before the offset is
-                # checked.
+                # The client may have published without waiting for acks. Let those messages arrive before
+                # checking the offset.
                 await self._streams.wait_received()
             if partition.state is State.PAUSED and not (keeps_paused and partition.leads):
                 async for frames in refuse_paused(partition):
@@ -244,7 +243,7 @@ class ApiServicer(PublishServicer):
             if wanted.scan is not None:
                 request.begin_response(wanted.scan.CONFIRMATION)
             reader = self._quotas.reader(request)
-            batches = deliver(partition, wanted, self._shared, reader or request.outlet)
+            batches = deliver(partition, wanted, self._frame_cache, reader or request.outlet)
             if reader is not None:
                 batches = reader.paced(batches)
             if consumer.groupId:
@@ -268,8 +267,11 @@ class ApiServicer(PublishServicer):
             raise rpc_error(StatusCode.INTERNAL, str(error)) from error
 
     async def _learn_partition(self, stream: str, partition_id: int) -> PartitionModel | None:
-        """Return the metadata of a partition. If it is unknown, catch up with the controller first: behind a
-        load balancer, the client may have created it at another server a moment ago."""
+        """Return the metadata of a partition, or None if it does not exist.
+
+        For an unknown partition, catch up with the controller first: a client behind a load balancer may have
+        just created it through another server.
+        """
         with suppress(MetadataError):
             return self._controller.state.partition(stream, partition_id)
         with suppress(MetadataError):
@@ -350,7 +352,8 @@ class ApiServicer(PublishServicer):
     async def FetchConsumerGroupAssignments(
         self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest, request: Request
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | Frames:
-        # Members have to notice a dead coordinator, because it is their reports that replace it.
+        # Do not wait for a successor: members must notice a dead coordinator, because their reports trigger
+        # its replacement.
         local = partial(self._assignments, input_message)
         return await self.forwarder.unary(request, input_message, local, waits=False)
 

@@ -1,7 +1,7 @@
 """The servicer of `liftbridge.cluster.Cluster`, the service for operators.
 
-Its methods convert between protobuf and `admin.py`. A `MetadataError` becomes the status of the call.
-`Status` also works without a controller, because operators need it most then.
+Its methods convert between protobuf and the handlers in this package. A `MetadataError` becomes the status of
+the call. `Status` works even without a controller, because that is when operators need it most.
 
 Tests: tests/client/test_client_operators.py.
 """
@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from liftbridge.broker.api.admin import ClusterAdmin
 from liftbridge.broker.api.cluster_status import describe_cluster
-from liftbridge.broker.api.erasing import Erasing
-from liftbridge.broker.api.explaining import Explaining
+from liftbridge.broker.api.erasing import EraseHandler
+from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.group_admin import GroupAdmin
-from liftbridge.broker.api.restoring import Restoring
-from liftbridge.broker.api.server_health import ServerHealth
+from liftbridge.broker.api.restoring import RestoreHandler
+from liftbridge.broker.api.server_health import HealthCollector
 from liftbridge.broker.api.stream_admin import StreamAdmin, warn_about_overlap
-from liftbridge.broker.api.stream_readers import StreamReaders
+from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
@@ -31,19 +31,19 @@ from liftbridge.protocol.metadata_errors import invalid
 
 
 class ClusterServicer(cluster_grpc.ClusterServicer):
-    """The service `liftbridge.cluster.Cluster`."""
+    """The implementation of the gRPC service `liftbridge.cluster.Cluster`."""
 
     def __init__(
         self,
         parts: Parts,
         streams: StreamAdmin,
-        health: ServerHealth,
+        health: HealthCollector,
         groups: GroupAdmin,
-        readers: StreamReaders,
-        restoring: Restoring,
+        readers: DescribeReadersHandler,
+        restoring: RestoreHandler,
         *,
-        erasing: Erasing,
-        explaining: Explaining,
+        erasing: EraseHandler,
+        explaining: ExplainHandler,
         forwarder: Forwarder,
     ) -> None:
         self.forwarder = forwarder
@@ -116,7 +116,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> cluster_pb2.ElectLeadersResponse:
         elect = self._admin.elect_uncleanly if input_message.unclean else self._admin.elect
         if not input_message.stream and (input_message.unclean or input_message.partitions):
-            raise invalid("name a stream: partitions and unclean elections are those of one stream")
+            raise invalid("name a stream: a list of partitions or an unclean election applies to one stream")
         elected = await elect(input_message.stream, input_message.partitions, input_message.leader)
         return cluster_pb2.ElectLeadersResponse(partitions=elected)
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.server_health import MAX_LISTED, SILENT, ServerHealth, write_problem
+from liftbridge.broker.api.server_health import MAX_LISTED, SILENT, HealthCollector, write_problem
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partition_health import metadata_problem
@@ -29,13 +29,13 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# How long `Status` waits for current metadata.
-NEWEST_SECONDS = 1.0
+# How long `Status` waits to catch up with the controller.
+REFRESH_TIMEOUT = 1.0
 
 
 @dataclass
-class _Row:
-    """A partition to list. A lower `rank` is worse."""
+class _TroubledPartition:
+    """A partition with problems, as listed in the status. A lower `rank` is more severe."""
 
     rank: int
     stream: Stream
@@ -44,14 +44,17 @@ class _Row:
 
 
 async def describe_cluster(
-    controller: Controller, cluster_id: uuid.UUID | None, server_health: ServerHealth, upgrade: UpgradeManager
+    controller: Controller,
+    cluster_id: uuid.UUID | None,
+    server_health: HealthCollector,
+    upgrade: UpgradeManager,
 ) -> cluster_pb2.StatusResponse:
-    """Return the response. Without a controller, it shows the last state that this server knew."""
+    """Build the cluster status. Without a controller, it shows the last metadata that this server knew."""
     state, core = controller.state, controller.consensus.core
-    deciding = None
+    controller_node = None
     with suppress(MetadataError):
-        await controller.refresh(NEWEST_SECONDS)
-        deciding = core.leader
+        await controller.refresh(REFRESH_TIMEOUT)
+        controller_node = core.leader
     upgrade_status = cluster_pb2.UpgradeStatus()
 
     async def describe_upgrade() -> None:
@@ -63,7 +66,7 @@ async def describe_cluster(
     brokers = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
     response = cluster_pb2.StatusResponse(
         cluster_id=str(cluster_id or ""),
-        controller=next((broker.id for broker in brokers if broker.node_id == deciding), ""),
+        controller=next((broker.id for broker in brokers if broker.node_id == controller_node), ""),
         streams=len(state.streams),
         partitions=sum(len(stream.partitions) for stream in state.streams.values()),
         rebalancing=state.balancing,
@@ -87,13 +90,14 @@ async def describe_cluster(
             replicas=held[broker.id],
             leaders=led[broker.id],
             votes=broker.node_id in core.members.voters,
-            controller=broker.node_id == deciding,
+            controller=broker.node_id == controller_node,
             feature_level=broker.feature_level,
             version=_version_of(broker, health.get(broker.id)),
             hindrance=hindrance(broker.id, state.streams.values(), state.registry) if broker.removing else "",
         )
         if broker.id in health:
-            # A server that does not answer at all is probably down, whatever its address is.
+            # Omit other servers' reports that they cannot reach a silent server: it is probably down, and
+            # not misconfigured.
             down = tuple(f"{each} cannot be reached: " for each in silent)
             entry.problems.extend(
                 each
@@ -116,8 +120,10 @@ async def describe_cluster(
 
 
 def _version_of(broker: Broker, health: cluster_pb2.BrokerHealth | None) -> str:
-    """Return the version that a broker reports, or else the one that its feature level indicates. All
-    releases before 0.4.0 report 0.1.0."""
+    """Return the version that a broker reports, or else the one that its feature level implies.
+
+    All releases before 0.4.0 report themselves as 0.1.0.
+    """
     if health is not None and broker.feature_level >= EXPLICIT_UPGRADE_LEVEL:
         return health.version
     return first_release_with(broker.feature_level)
@@ -137,12 +143,12 @@ def _describe_problems(
     health: Mapping[str, cluster_pb2.BrokerHealth],
     own: str,
 ) -> None:
-    rows: dict[tuple[str, int], _Row] = {}
+    rows: dict[tuple[str, int], _TroubledPartition] = {}
     counts: Counter[PartitionProblem] = Counter()
     replicated = replicates_paused(state.brokers.values())
     for problems, stream, partition in with_problems(state.streams.values(), replicates_paused=replicated):
         counts.update(problems)
-        rows[stream.name, partition.id] = _Row(min(problems), stream, partition)
+        rows[stream.name, partition.id] = _TroubledPartition(min(problems), stream, partition)
     response.offline = counts[PartitionProblem.OFFLINE]
     response.under_min_isr = counts[PartitionProblem.UNDER_MIN_ISR]
     response.under_replicated = counts[PartitionProblem.UNDER_REPLICATED]
@@ -155,7 +161,7 @@ def _describe_problems(
             partition = found.partitions[each.partition]
             fails = partition.leader == broker and not (each.problem.stores and each.problem.reads)
             rank = PartitionProblem.OFFLINE if fails else PartitionProblem.UNDER_REPLICATED
-            row = rows.setdefault((each.stream, each.partition), _Row(rank, found, partition))
+            row = rows.setdefault((each.stream, each.partition), _TroubledPartition(rank, found, partition))
             row.rank = min(row.rank, rank)
             row.problems.append(each.problem)
     for row in sorted(rows.values(), key=lambda row: row.rank)[:MAX_LISTED]:
@@ -165,7 +171,7 @@ def _describe_problems(
         response.troubled.append(entry)
 
 
-def _describe(row: _Row) -> cluster_pb2.PartitionStatus:
+def _describe(row: _TroubledPartition) -> cluster_pb2.PartitionStatus:
     partition = row.partition
     return cluster_pb2.PartitionStatus(
         stream=row.stream.name,

@@ -1,12 +1,13 @@
-"""Erases messages for operators: `DeleteMessages`.
+"""The handler of `DeleteMessages`, which erases single messages.
 
-An operator can ask any broker. That broker asks the leader whether the offsets are committed. Then one
-operation names them, and every replica erases them, also one that was down (`partitions/eraser.py`). Finally
-the broker asks each replica how far it is, and reports that.
+An operator can call any server. That server asks the partition leader whether the offsets are committed,
+and then commits one metadata operation that lists them. Every replica erases them, including replicas
+that were down at the time (`partitions/eraser.py`). Finally the server asks each replica for its progress
+and reports it.
 
 Invariants:
-- Only committed offsets are erased: no later message can get them.
-- A replica is reported as done only on its own word.
+- Only committed offsets are erased, so no later message can be assigned an erased offset.
+- A replica is reported as done only if it has confirmed that itself.
 - A repeated request erases nothing more.
 
 Tests: tests/system/server/test_server_erasures.py, tests/system/clustering/test_erasures.py.
@@ -19,14 +20,13 @@ from collections.abc import Sequence
 
 import trio
 
-from liftbridge.broker.api.stream_admin import AGAIN_SECONDS, LEADERS_SECONDS
+from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, RETRY_DELAY, leader_unavailable, resume
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
 from liftbridge.core.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
 from liftbridge.core.metadata.features import check_level
@@ -43,16 +43,16 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 PLAN_ERASURE = "streams.plan_erasure"
 ERASURE_STATE = "streams.erasure_state"
-# How long a call waits for the replicas to erase. A client that wants to wait longer repeats it.
-WORK_SECONDS = 2.0
-# How much longer the answer of a replica may take.
-ANSWER_SECONDS = 2.0
+# How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
+ERASE_TIMEOUT = 2.0
+# The additional time that the response of a replica may take.
+RESPONSE_TIMEOUT = 2.0
 
 _logger = logging.getLogger("liftbridge.cleaner")
 
 
-class Erasing:
-    """Erases messages, and answers other brokers that do."""
+class EraseHandler:
+    """The handler of erasure requests from operators, and of the related requests from other servers."""
 
     def __init__(self, parts: Parts) -> None:
         self._controller = parts[Metadata].controller
@@ -65,12 +65,12 @@ class Erasing:
     async def erase(
         self, request: cluster_pb2.DeleteMessagesRequest, context: CallContext
     ) -> cluster_pb2.DeleteMessagesResponse:
-        """Erase messages, and return how far the replicas are. Raises MetadataError."""
+        """Erase messages, and return the progress of each replica. Raises MetadataError."""
         check_purge_stream(request.stream)
         check_offsets(request.offsets)
         client = "" if self._authorizer is None else self._authorizer.client_of(context)
         await self._controller.refresh()
-        stream, model = self._chosen(request)
+        stream, model = self._resolve(request)
         offsets = sorted(set(request.offsets))
         empty = set(offsets).intersection(model.erasures.offsets)
         if new := [each for each in offsets if each not in empty]:
@@ -80,18 +80,18 @@ class Erasing:
             try:
                 await self._controller.propose(operation)
             except MetadataError as error:
-                if error.code is MetadataCode.INTERNAL:  # it may be committed all the same
+                if error.code is MetadataCode.INTERNAL:  # the operation may have been committed anyway
                     log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
                 raise
             except trio.Cancelled:
                 log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
                 raise
             log_erasure(client, stream.name, model.id, new, context.peer)
-            stream, model = self._chosen(request)
+            stream, model = self._resolve(request)
         response = cluster_pb2.DeleteMessagesResponse(
             stream_id=str(stream.stream_id), partition=model.id, empty=sorted(empty)
         )
-        wait = max(0.0, min(WORK_SECONDS, (context.deadline - trio.current_time()) / 2))
+        wait = max(0.0, min(ERASE_TIMEOUT, (context.deadline - trio.current_time()) / 2))
         for broker, answer in (await self._states(stream, model, offsets, wait)).items():
             if answer.erased:
                 response.erased_on.append(broker)
@@ -103,26 +103,28 @@ class Erasing:
     async def copy_erasures(
         self, stream: Stream, partition: int, offsets: Sequence[int], *, only_stored: bool = False
     ) -> None:
-        """Erase offsets that the original of a restored stream or a mirror has erased. With `only_stored`,
-        those without a message are skipped. This does not wait for the replicas. Raises MetadataError."""
+        """Repeat the erasures of an original stream in its restored copy or mirror. Raises MetadataError.
+
+        With `only_stored`, offsets without a message are skipped. This does not wait for the replicas.
+        """
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
         )
-        remembered = set(self._chosen(request)[1].erasures.offsets)
+        remembered = set(self._resolve(request)[1].erasures.offsets)
         wanted = [each for each in offsets if each not in remembered]
         for first in range(0, len(wanted), MAX_AT_ONCE):
             new = sorted(wanted[first : first + MAX_AT_ONCE])
             plan = await self._plan(request, new)
             if new := sorted(set(new).difference(plan.empty if only_stored else ())):
                 await self._controller.propose(
-                    await self._operation(*self._chosen(request), new, plan.leader_epoch)
+                    await self._operation(*self._resolve(request), new, plan.leader_epoch)
                 )
                 _logger.info(
-                    "%s/%d: %d offsets are erased, as in its original", stream.name, partition, len(new)
+                    "%s/%d: erased %d offsets, as in the original stream", stream.name, partition, len(new)
                 )
 
-    def _chosen(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[Stream, PartitionModel]:
-        """Return the partition of a request, which names the stream's UUID from then on."""
+    def _resolve(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[Stream, PartitionModel]:
+        """Return the stream and partition of a request, and pin the request to the stream's UUID."""
         stream = self._controller.state.stream(request.stream)
         if request.stream_id not in ("", str(stream.stream_id)):
             raise MetadataError(MetadataCode.NOT_FOUND, f"stream {stream.name!r} was deleted meanwhile")
@@ -132,24 +134,19 @@ class Erasing:
     async def _plan(
         self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int]
     ) -> internal_pb2.ErasurePlan:
-        """Ask the leader for ascending offsets. Raises MetadataError unless all of them are committed."""
-        stream, model = self._chosen(request)
+        """Ask the leader about ascending offsets. Raises MetadataError unless all are committed."""
+        stream, model = self._resolve(request)
         state, where = self._controller.state, f"partition {model.id} of stream {stream.name!r}"
-        # If a server of the cluster is too old, this tells so before anybody is asked.
+        # Fail before sending any request if a server of the cluster is too old.
         operation = EraseMessages(stream.name, stream.stream_id, model.id, (), 0)
         check_level(operation, state.feature_level, state.brokers.values())
         plan = internal_pb2.ErasurePlan()
-        with trio.move_on_after(LEADERS_SECONDS):
+        with trio.move_on_after(LEADER_TIMEOUT):
             while not (plan := await self._ask_leader(stream, model, offsets)).leads:
-                await trio.sleep(AGAIN_SECONDS)
-                stream, model = self._chosen(request)
+                await trio.sleep(RETRY_DELAY)
+                stream, model = self._resolve(request)
         if not plan.leads:
-            who = f"its leader {model.leader} does not answer" if model.leader else "nobody leads it"
-            raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
-                f"nothing was erased: {where} cannot be asked, because {who}; `liftbridge cluster status` "
-                "tells more",
-            )
+            raise leader_unavailable("nothing was erased", where, model.leader)
         if offsets[-1] > plan.high_watermark:
             last = (
                 f"the last one has offset {plan.high_watermark}"
@@ -164,12 +161,9 @@ class Erasing:
         self, stream: Stream, model: PartitionModel, offsets: Sequence[int]
     ) -> internal_pb2.ErasurePlan:
         if model.paused and len(model.replicas) == 1 and not model.erasures.offsets:  # its log is closed
-            try:
-                await self._pausing.resumed(stream.name, model.id)
-            except NoRoomError as error:
-                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+            await resume(self._pausing, stream.name, model.id)
             model = self._controller.state.partition(stream.name, model.id)
-        question = self._question(stream, model, offsets, 0)
+        question = self._encode_request(stream, model, offsets, 0)
         try:
             raw = await self._ask(model.leader, PLAN_ERASURE, question)
         except NoAnswerError:
@@ -179,7 +173,11 @@ class Erasing:
     async def _operation(
         self, stream: Stream, model: PartitionModel, offsets: Sequence[int], leader_epoch: int
     ) -> EraseMessages:
-        """Return the operation, with what the metadata may forget if it remembers enough."""
+        """Build the erasure operation.
+
+        If the list of erasures in the metadata would grow too long, the operation also says how many of them
+        all replicas have completed, so that the metadata can drop those.
+        """
         states = {}
         if model.erasures.offsets and len(model.erasures.offsets) + len(offsets) > KEPT:
             states = await self._states(stream, model, (), 0)
@@ -191,8 +189,8 @@ class Erasing:
     async def _states(
         self, stream: Stream, model: PartitionModel, offsets: Sequence[int], wait: float
     ) -> dict[str, internal_pb2.ErasureAnswer]:
-        """Ask all replicas how far they are. Each waits up to `wait` seconds for the end of its work."""
-        question = self._question(stream, model, offsets, wait)
+        """Ask all replicas for their progress. Each waits up to `wait` seconds for its erasure to finish."""
+        question = self._encode_request(stream, model, offsets, wait)
         found = dict.fromkeys(model.replicas, internal_pb2.ErasureAnswer(hindrance="it does not answer"))
 
         async def ask(broker: str) -> None:
@@ -202,13 +200,15 @@ class Erasing:
                 return
             found[broker] = internal_pb2.ErasureAnswer.FromString(raw)
 
-        with trio.move_on_after(wait + ANSWER_SECONDS):
+        with trio.move_on_after(wait + RESPONSE_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for broker in model.replicas:
                     nursery.start_soon(ask, broker)
         return found
 
-    def _question(self, stream: Stream, model: PartitionModel, offsets: Sequence[int], wait: float) -> bytes:
+    def _encode_request(
+        self, stream: Stream, model: PartitionModel, offsets: Sequence[int], wait: float
+    ) -> bytes:
         return internal_pb2.ErasureQuestion(
             stream_id=stream.stream_id.bytes,
             partition=model.id,
@@ -217,10 +217,10 @@ class Erasing:
             wait=wait,
         ).SerializeToString()
 
-    # -- answers to other brokers. They raise OperationError for an invalid request. ---------------------
+    # -- requests from other servers; the handlers raise OperationError for an invalid one -----------------
 
-    async def _asked(self, payload: bytes) -> internal_pb2.ErasureQuestion:
-        """Decode a question, and wait until this server knows as much as the one that asks."""
+    async def _decode_request(self, payload: bytes) -> internal_pb2.ErasureQuestion:
+        """Decode a request, and wait until this server's metadata is as new as the sender's."""
         question = decode_message(internal_pb2.ErasureQuestion, payload, "a question about an erasure")
         await self._controller.consensus.wait_applied(question.applied)
         return question
@@ -229,8 +229,8 @@ class Erasing:
         return self._streams.replica((decode_stream_id(question.stream_id), question.partition))
 
     async def answer_plan(self, payload: bytes) -> bytes:
-        """Tell how far a partition is committed, and which offsets are empty, if this server leads it."""
-        question = await self._asked(payload)
+        """Report the high watermark of a partition and which offsets are empty, if this server leads it."""
+        question = await self._decode_request(payload)
         partition = self._replica(question)
         if partition is None or partition.leading is None or not partition.established:
             return b""
@@ -240,15 +240,17 @@ class Erasing:
             high_watermark=partition.data.high_watermark,
         )
         try:
-            plan.empty.extend(await trio.to_thread.run_sync(_empty, partition.data.log, question.offsets))
+            plan.empty.extend(
+                await trio.to_thread.run_sync(_empty_offsets, partition.data.log, question.offsets)
+            )
         except (OSError, LogError):
-            return b""  # the log is being closed or has failed; the next leader is asked
+            return b""  # the log is closing or has failed; the sender retries at the next leader
         return plan.SerializeToString()
 
     async def answer_state(self, payload: bytes) -> bytes:
-        """Tell how far the replica here is with erasing."""
-        question, answer = await self._asked(payload), internal_pb2.ErasureAnswer()
-        with trio.move_on_after(min(question.wait, WORK_SECONDS)):
+        """Report the erasure progress of the local replica."""
+        question, answer = await self._decode_request(payload), internal_pb2.ErasureAnswer()
+        with trio.move_on_after(min(question.wait, ERASE_TIMEOUT)):
             while True:
                 if (partition := self._replica(question)) is not None:
                     answer.erased, answer.hindrance = self._eraser.state(partition, question.offsets)
@@ -259,8 +261,8 @@ class Erasing:
         return answer.SerializeToString()
 
 
-def _empty(log: Log, offsets: Sequence[int]) -> list[int]:
-    """Return the offsets at which a log has no message. A damaged one may have one. Blocks."""
+def _empty_offsets(log: Log, offsets: Sequence[int]) -> list[int]:
+    """Return those offsets at which a log has no message. Damaged ranges count as not empty. Blocks."""
 
     def has(offset: int) -> bool:
         try:

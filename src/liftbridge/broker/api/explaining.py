@@ -1,12 +1,13 @@
-"""Finds out the history of one message: `ExplainMessage`.
+"""The handler of `ExplainMessage`, which reports the history of one message.
 
-Any server can be asked. It asks every replica what its log has at the offset, and when it synced and
-committed that (`Timeline` in `_wire`). The leader's answer describes the message. Without it, that of
-another replica does.
+An operator can call any server. That server asks every replica what its log holds at the offset, and when it
+synced and committed that offset (`Timeline` in `_wire`). The message is described from the leader's response,
+or from another replica's if the leader does not respond.
 
 Invariants:
-- The answer has only what a replica has said. One that is slow, gone or too old is reported as unknown.
-- The answer has no key, value or header, and nothing of a message that was erased or purged.
+- The response contains only what replicas have reported. A slow, dead or outdated replica is
+  shown as unknown.
+- The response contains no key, value or header, and no details of an erased or purged message.
 
 Tests: tests/system/server/test_server_explain.py, tests/system/clustering/test_explain.py.
 """
@@ -17,11 +18,11 @@ from collections.abc import Mapping
 
 import trio
 
-from liftbridge.broker.api.server_health import ServerHealth
+from liftbridge.broker.api.server_health import HealthCollector
+from liftbridge.broker.api.stream_admin import resume
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import Stream
@@ -40,10 +41,10 @@ EXPLAIN = "replicas.explain"
 _Response = cluster_pb2.ExplainMessageResponse
 
 
-class Explaining:
-    """Explains messages, and answers other servers that do."""
+class ExplainHandler:
+    """The handler of `ExplainMessage`, and of the related requests from other servers."""
 
-    def __init__(self, parts: Parts, health: ServerHealth) -> None:
+    def __init__(self, parts: Parts, health: HealthCollector) -> None:
         self._controller = parts[Metadata].controller
         self._streams = parts[Partitions].streams
         self._pausing = parts[Partitions].pausing
@@ -55,15 +56,12 @@ class Explaining:
             raise invalid(f"{request.offset} is not the offset of a message")
         if request.stream not in self._controller.state.streams:
             await self._controller.refresh()
-        stream, model = self._chosen(request)
+        stream, model = self._resolve(request)
         if request.resume and model.paused:
-            try:
-                await self._pausing.resumed(stream.name, model.id)
-            except NoRoomError as error:
-                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
-            stream, model = self._chosen(request)
+            await resume(self._pausing, stream.name, model.id)
+            stream, model = self._resolve(request)
         answers = await self._ask_replicas(stream, model, request.offset)
-        response = _combined(model, answers, request.offset)
+        response = _merge_responses(model, answers, request.offset)
         if response.state == "behind":
             raise MetadataError(
                 MetadataCode.NOT_FOUND,
@@ -72,7 +70,7 @@ class Explaining:
             )
         return response
 
-    def _chosen(self, request: cluster_pb2.ExplainMessageRequest) -> tuple[Stream, PartitionModel]:
+    def _resolve(self, request: cluster_pb2.ExplainMessageRequest) -> tuple[Stream, PartitionModel]:
         stream = self._controller.state.stream(request.stream)
         return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
 
@@ -92,20 +90,20 @@ class Explaining:
         return answers
 
     async def answer(self, payload: bytes) -> bytes:
-        """Tell what the replica here has at an offset. Raises OperationError for an invalid request."""
+        """Report what the local replica holds at an offset. Raises OperationError for an invalid request."""
         question = decode_message(internal_pb2.ExplainQuestion, payload, "a question about a message")
         partition = self._streams.replica((decode_stream_id(question.stream_id), question.partition))
         if partition is None:
             return _unknown("it has not opened the partition yet").SerializeToString()
-        return (await _own(partition, question.offset)).SerializeToString()
+        return (await _describe_local(partition, question.offset)).SerializeToString()
 
 
 def _unknown(reason: str) -> _Response:
     return _Response(state="unknown", replicas=[cluster_pb2.MessageCopy(state="unknown", reason=reason)])
 
 
-async def _own(partition: Partition, offset: int) -> _Response:
-    """Return what one replica knows, as if there were no others."""
+async def _describe_local(partition: Partition, offset: int) -> _Response:
+    """Describe the message at an offset from the local replica alone."""
     data = partition.data
     if not data.is_open or partition.reason:
         closed = "the partition is paused" if partition.model.paused else "its log is not open"
@@ -130,7 +128,7 @@ async def _own(partition: Partition, offset: int) -> _Response:
 
 
 def _read(log: Log, offset: int) -> _Response:
-    """Return what a log has at an offset. Blocks. Raises OSError, LogError, FormatError."""
+    """Describe what a log holds at an offset. Blocks. Raises OSError, LogError and FormatError."""
     found = _Response()
     copy = found.replicas.add()
     if offset >= log.next_offset:
@@ -171,8 +169,8 @@ def _read(log: Log, offset: int) -> _Response:
     return found
 
 
-def _combined(model: PartitionModel, answers: Mapping[str, _Response], offset: int) -> _Response:
-    """Return the history of a message, from the answers of all replicas."""
+def _merge_responses(model: PartitionModel, answers: Mapping[str, _Response], offset: int) -> _Response:
+    """Merge the responses of all replicas into the history of one message."""
 
     def rank(broker: str) -> tuple[bool, bool, bool]:
         state = answers[broker].state
@@ -201,6 +199,6 @@ def _combined(model: PartitionModel, answers: Mapping[str, _Response], offset: i
         elif copy.digest:
             response.committed |= answer.committed
             response.committed_time = response.committed_time or answer.committed_time
-        copy.ClearField("digest")  # it would let a caller guess a short value
+        copy.ClearField("digest")  # a caller could use the digest to guess a short value
     response.committed |= best.committed
     return response

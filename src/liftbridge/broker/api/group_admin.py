@@ -1,9 +1,10 @@
-"""Describes consumer groups for operators, and moves or deletes their positions.
+"""Describes consumer groups for operators, and resets or deletes their positions.
 
-The metadata has only groups with members. A group without members is known by its stored positions, which are
-cursors (`internal_streams/cursor_listing.py`). The leaders of the streams know how far the messages go.
+The metadata contains only groups that have members. A group without members is known by its stored positions,
+which are cursors (`internal_streams/cursor_listing.py`). The end offsets come from the partition leaders.
 
-A reset or a deletion is refused while the group has members. They would store their own positions over it.
+A reset or deletion is refused while the group has members, because they would overwrite the change with
+their own positions.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
@@ -12,9 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
-from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
-from liftbridge.broker.internal_streams.cursors import NONE_SET, Cursors
+from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsets
+from liftbridge.broker.internal_streams.cursor_listing import CursorListing, StreamPartition
+from liftbridge.broker.internal_streams.cursors import NO_POSITION, CursorStore
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import Group, check_ids
@@ -27,10 +28,10 @@ from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
 
 
 class GroupAdmin:
-    """Answers `DescribeGroups`, `ResetGroup` and `DeleteGroup`, on any server."""
+    """The handler of `DescribeGroups`, `ResetGroup` and `DeleteGroup`. Any server can serve these calls."""
 
     def __init__(
-        self, controller: Controller, cursors: Cursors, listing: CursorListing, offsets: PartitionOffsets
+        self, controller: Controller, cursors: CursorStore, listing: CursorListing, offsets: PartitionOffsets
     ) -> None:
         self._controller = controller
         self._state = controller.state
@@ -43,19 +44,19 @@ class GroupAdmin:
     async def describe(
         self, request: cluster_pb2.DescribeGroupsRequest
     ) -> cluster_pb2.DescribeGroupsResponse:
-        """Return groups with their members, positions and lag. Groups that do not exist are missing."""
+        """Return groups with their members, positions and lag. Groups that do not exist are omitted."""
         stored = await self._listing.of_groups(request.groups)
         response = cluster_pb2.DescribeGroupsResponse(incomplete="; ".join(dict.fromkeys(stored.problems)))
         names = dict.fromkeys(request.groups or sorted({*self._state.groups, *stored.by_group}))
-        places: dict[str, dict[PartitionOf, int | None]] = {}
+        places: dict[str, dict[StreamPartition, int | None]] = {}
         async for name in in_slices(names):
             group = self._state.groups.get(name)
             if group is not None or name in stored.by_group:
-                places[name] = dict.fromkeys(() if group is None else self._wanted(group))
+                places[name] = dict.fromkeys(() if group is None else self._subscribed_partitions(group))
                 places[name].update(with_unread(self._state, stored.by_group.get(name, {})))
         bounds = await self._offsets.bounds({stream for each in places.values() for stream, _ in each})
         lags = await self._offsets.lags(
-            {(where, handled(position)) for each in places.values() for where, position in each.items()},
+            {(where, resume_after(position)) for each in places.values() for where, position in each.items()},
             bounds,
         )
         async for name in in_slices(places):
@@ -64,13 +65,14 @@ class GroupAdmin:
                 describe_members(entry, group)
             begun = {stream for stream, _ in stored.by_group.get(name, {})}
             for where, position in sorted(places[name].items(), key=lambda place: place[0]):
-                # Where members begin in a stream that the group has not read, only they know.
-                lag = lags.get((where, handled(position))) if where[0] in begun else None
+                # The lag is unknown in a stream that the group has not read: only its members know where
+                # they start.
+                lag = lags.get((where, resume_after(position))) if where[0] in begun else None
                 entry.positions.append(describe_position(where, position, bounds.get(where), lag))
         return response
 
-    def _wanted(self, group: Group) -> Iterable[PartitionOf]:
-        """Yield the partitions that the members of a group want to read."""
+    def _subscribed_partitions(self, group: Group) -> Iterable[StreamPartition]:
+        """Yield all partitions of the streams that the members of a group subscribe to."""
         for name in {name for member in group.members.values() for name in member.share}:
             stream = self._state.streams.get(name)
             for partition in () if stream is None else stream.partitions:
@@ -79,14 +81,14 @@ class GroupAdmin:
     # -- resetting ---------------------------------------------------------------------------------------
 
     async def reset(self, request: cluster_pb2.ResetGroupRequest) -> cluster_pb2.ResetGroupResponse:
-        """Store other positions for a group without members. Raises MetadataError and RpcFailedError."""
+        """Store new positions for a group without members. Raises MetadataError and RpcFailedError."""
         check_ids(groupId=request.group)
         if request.WhichOneof("to") is None:
-            raise invalid("say where the group continues: earliest, latest, an offset or a time")
+            raise invalid("specify where the group continues: earliest, latest, an offset or a time")
         await self._controller.refresh()
         self._check_inactive(request.group)
         before = await self._positions(request.group)
-        places = self._chosen(request, before)
+        places = self._selected_partitions(request, before)
         bounds = await self._offsets.bounds_of(places)
         response = cluster_pb2.ResetGroupResponse()
         for where in places:
@@ -100,8 +102,9 @@ class GroupAdmin:
             entry = response.positions.add(stream=where[0], partition=where[1])
             if where in before:
                 entry.before = max(before[where], -1)
-            # Without its bounds, the oldest message has no known offset. FROM_OLDEST needs none.
-            entry.after = await self._target(request, where, bounds.get(where, Bounds(0, 0))) - 1
+            # If the bounds are unknown, so is the offset of the oldest message, but FROM_OLDEST does not
+            # need it.
+            entry.after = await self._target(request, where, bounds.get(where, OffsetRange(0, 0))) - 1
         if not request.dry_run:
             positions = {
                 (each.stream, each.partition): each.after if each.after >= 0 else FROM_OLDEST
@@ -113,19 +116,21 @@ class GroupAdmin:
         return response
 
     async def delete(self, group: str) -> int:
-        """Delete the positions of a group without members, and return their number. Raises MetadataError and
-        RpcFailedError. A deletion that fails half-way can be repeated."""
+        """Delete the positions of a group without members, and return their number.
+
+        Raises MetadataError and RpcFailedError. A deletion that fails halfway can be repeated.
+        """
         check_ids(groupId=group)
         await self._controller.refresh()
         self._check_inactive(group)
         positions = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
-        await self._cursors.put_all(GROUP_CURSORS + group, dict.fromkeys(positions, NONE_SET))
+        await self._cursors.put_all(GROUP_CURSORS + group, dict.fromkeys(positions, NO_POSITION))
         await self._controller.refresh()
         self._check_inactive(group, "they joined while its positions were deleted")
         return len(positions)
 
     def _check_inactive(self, name: str, also: str = "") -> None:
-        """Raise FAILED_PRECONDITION if a group has members. `also` says what that means."""
+        """Raise FAILED_PRECONDITION if a group has members. `also` is appended to the error message."""
         group = self._state.groups.get(name)
         if group is None:
             return
@@ -136,7 +141,7 @@ class GroupAdmin:
         )
         raise MetadataError(MetadataCode.FAILED_PRECONDITION, f"{text}; {also}" if also else text)
 
-    async def _stored(self, group: str) -> dict[PartitionOf, int]:
+    async def _stored(self, group: str) -> dict[StreamPartition, int]:
         """Return all positions of a group. Raises FAILED_PRECONDITION if some may be missing."""
         stored = await self._listing.of_groups([group])
         if stored.problems:
@@ -144,7 +149,7 @@ class GroupAdmin:
             raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
         return stored.by_group.get(group, {})
 
-    async def _positions(self, group: str) -> dict[PartitionOf, int]:
+    async def _positions(self, group: str) -> dict[StreamPartition, int]:
         """Return the positions of a group in partitions that exist."""
         return {
             (name, number): offset
@@ -152,9 +157,9 @@ class GroupAdmin:
             if (stream := self._state.streams.get(name)) is not None and 0 <= number < len(stream.partitions)
         }
 
-    def _chosen(
-        self, request: cluster_pb2.ResetGroupRequest, before: dict[PartitionOf, int]
-    ) -> list[PartitionOf]:
+    def _selected_partitions(
+        self, request: cluster_pb2.ResetGroupRequest, before: dict[StreamPartition, int]
+    ) -> list[StreamPartition]:
         if not request.stream:
             if request.partitions:
                 raise invalid("name the stream of these partitions")
@@ -170,7 +175,7 @@ class GroupAdmin:
         return [(stream.name, partition) for partition in chosen_partitions(stream, request.partitions)]
 
     async def _target(
-        self, request: cluster_pb2.ResetGroupRequest, where: PartitionOf, bounds: Bounds
+        self, request: cluster_pb2.ResetGroupRequest, where: StreamPartition, bounds: OffsetRange
     ) -> int:
         """Return the offset of the message that the group reads next."""
         kind = request.WhichOneof("to")
@@ -183,7 +188,7 @@ class GroupAdmin:
 
 
 def describe_members(entry: cluster_pb2.GroupDescription, group: Group, only: str = "") -> None:
-    """Add the members of a group. With `only`, add those that want this stream, and no other streams."""
+    """Add a group's members to its description. `only` restricts members and assignments to one stream."""
     entry.coordinator, entry.epoch = group.coordinator, group.epoch
     for member in group.members.values():
         if not only or only in member.share:
@@ -193,9 +198,9 @@ def describe_members(entry: cluster_pb2.GroupDescription, group: Group, only: st
 
 
 def describe_position(
-    where: PartitionOf, position: int | None, bounds: Bounds | None, lag: int | None
+    where: StreamPartition, position: int | None, bounds: OffsetRange | None, lag: int | None
 ) -> cluster_pb2.GroupPosition:
-    """Describe how far a reader has come. What is None stays absent."""
+    """Describe the position of a reader in one partition. Fields whose value is None are left unset."""
     return cluster_pb2.GroupPosition(
         stream=where[0],
         partition=where[1],
@@ -205,10 +210,11 @@ def describe_position(
     )
 
 
-def with_unread(state: ClusterState, positions: Mapping[PartitionOf, int]) -> dict[PartitionOf, int | None]:
-    """Return the positions of a group, and None for the other partitions of the same streams, which
-    it has not read yet."""
-    found: dict[PartitionOf, int | None] = {}
+def with_unread(
+    state: ClusterState, positions: Mapping[StreamPartition, int]
+) -> dict[StreamPartition, int | None]:
+    """Return a group's positions, plus None for each partition of the same streams that it has not read."""
+    found: dict[StreamPartition, int | None] = {}
     for name in {stream for stream, _ in positions}:
         stream = state.streams.get(name)
         found.update(((name, each.id), None) for each in (() if stream is None else stream.partitions))
@@ -216,6 +222,6 @@ def with_unread(state: ClusterState, positions: Mapping[PartitionOf, int]) -> di
     return found
 
 
-def handled(position: int | None) -> int:
-    """The offset behind which a group reads on."""
+def resume_after(position: int | None) -> int:
+    """Return the offset after which a group continues: its position, or FROM_OLDEST if it has none."""
     return FROM_OLDEST if position is None else position

@@ -1,15 +1,13 @@
-"""Keeps the lag of consumer groups up to date for metrics.
+"""Keeps the lag of consumer groups up to date for the metrics.
 
-Each server reports the positions whose cursors it leads. So in a cluster, exactly one server reports the
-lag of a group in a partition, whether the group has members or not.
+Each server reports the positions that are stored in the partitions of `__cursors` that it leads. Exactly one
+server of a cluster therefore reports a group's lag in a given partition, whether or not the group has
+members. A partition without a position has no cursor; it is reported by the server that would store the
+cursor, if that server has another cursor of the group in the same stream.
 
-A partition without a position has no cursor. The server that would lead it reports the partition, if it leads
-another cursor of the group in that stream.
-
-A scrape must not wait for other servers, so a task refreshes the figures regularly. Cursors that nobody
-uses are paused, and this task must not resume them each time. While a partition of `__cursors` is paused,
-its positions do not change, and the last ones are used again. Only after a start or a change of the leader,
-there are none.
+A scrape must not wait for other servers, so a background task refreshes the values. Idle partitions of
+`__cursors` are paused, and the task must not keep resuming them. Since positions cannot change during a
+pause, it reuses the last ones, except after a restart or a leader change.
 
 Tests: tests/system/server/test_server_group_admin.py.
 """
@@ -25,7 +23,7 @@ import trio
 
 from liftbridge.broker.api.group_admin import with_unread
 from liftbridge.broker.api.partition_offsets import PartitionOffsets
-from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
+from liftbridge.broker.internal_streams.cursor_listing import CursorListing, StreamPartition
 from liftbridge.broker.internal_streams.cursors import partition_of_cursor
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import Partition
@@ -33,7 +31,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
 
-REFRESH_SECONDS = 10.0
+REFRESH_INTERVAL = 10.0
 
 logger = logging.getLogger("liftbridge.groups")
 
@@ -48,8 +46,8 @@ class GroupLag:
     lag: int
 
 
-class GroupLags:
-    """The lag of groups, from the cursors that this server leads. `current` is that of the last refresh."""
+class GroupLagMonitor:
+    """The task that keeps `current`, the lag of groups whose cursors this server leads, up to date."""
 
     def __init__(
         self, broker: str, state: ClusterState, listing: CursorListing, offsets: PartitionOffsets
@@ -59,23 +57,22 @@ class GroupLags:
         self._state = state
         self._listing = listing
         self._offsets = offsets
-        self._known: dict[tuple[int, int], Mapping[str, Mapping[PartitionOf, int]]] = {}
+        self._known: dict[tuple[int, int], Mapping[str, Mapping[StreamPartition, int]]] = {}
         self._problem = ""
 
     async def run(self) -> None:
-        """Refresh the figures until cancelled."""
+        """Refresh the lag values until cancelled."""
         while True:
             await self.refresh()
-            await trio.sleep(REFRESH_SECONDS)
+            await trio.sleep(REFRESH_INTERVAL)
 
     async def refresh(self) -> None:
-        """Compute the figures again."""
         cursors = self._state.streams.get(CURSORS_STREAM)
         led = [
             each for each in (() if cursors is None else cursors.partitions) if each.leader == self._broker
         ]
         self._known = {_key(each): await self._positions(each) for each in led}
-        positions: list[tuple[str, PartitionOf, int]] = []
+        positions: list[tuple[str, StreamPartition, int]] = []
         for group, places in self._by_group().items():
             async for where, offset in in_slices(with_unread(self._state, places).items()):
                 if offset is not None:
@@ -94,16 +91,15 @@ class GroupLags:
             if where in bounds
         )
 
-    def _by_group(self) -> Mapping[str, dict[PartitionOf, int]]:
-        """The positions of each group whose cursors this server leads."""
-        found: defaultdict[str, dict[PartitionOf, int]] = defaultdict(dict)
+    def _by_group(self) -> Mapping[str, dict[StreamPartition, int]]:
+        """Return the positions that this server stores, by group."""
+        found: defaultdict[str, dict[StreamPartition, int]] = defaultdict(dict)
         for known in self._known.values():
             for group, places in known.items():
                 found[group].update(places)
         return found
 
-    async def _positions(self, partition: Partition) -> Mapping[str, Mapping[PartitionOf, int]]:
-        """Return the positions in a partition of `__cursors`."""
+    async def _positions(self, partition: Partition) -> Mapping[str, Mapping[StreamPartition, int]]:
         known = self._known.get(_key(partition))
         if partition.paused and known is not None:
             return known
@@ -115,5 +111,5 @@ class GroupLags:
 
 
 def _key(partition: Partition) -> tuple[int, int]:
-    """Identify a leadership of a partition."""
+    """Return a key that changes whenever the partition gets a new leader."""
     return partition.id, partition.leader_epoch

@@ -1,20 +1,19 @@
-"""Stores where a consumer group begins, before any member gets a partition.
+"""Stores the start positions of a consumer group before any member is assigned a partition.
 
-A group that begins with new messages must not begin later when nobody has handled a message: its first member
-may stop at once, or never get to some of its partitions. So the coordinator stores a position for each
-partition of a stream when the first member of the group asks for its assignment. From then on, the group gets
-every message, also of partitions that are added later. Those begin with their oldest message.
+A group that starts at new messages needs a fixed starting point even if no member has handled a message yet:
+its first member may stop at once, or never reach some of its partitions. The coordinator therefore stores a
+position for each partition of a stream when the first member fetches its assignment. From then on the group
+receives every message. Partitions that are added later start at their oldest message.
 
-The client says where the group begins, in `start` of `FetchConsumerGroupAssignments`. Without it, nothing is
-stored.
-
-A partition whose leader does not answer gets no position. The client stores one when it can read it.
+The client chooses the starting point in the field `start` of `FetchConsumerGroupAssignments`; without that
+field, nothing is stored. A partition whose leader does not respond gets no position here, and the client
+stores one when it can read the partition.
 
 Invariants:
-- A stored position is never replaced here, not even one that a member stores meanwhile.
-- The cursor `__group-begun:<group>` of partition 0 has the number of partitions with a stored start. It is
-  stored last. So after an interruption, partitions without a position are not taken for added ones.
-- Only the coordinator of a group stores its starts, for one request at a time.
+- This module never replaces a stored position, not even one that a member stores concurrently.
+- The cursor `__group-begun:<group>` of partition 0 holds the number of partitions with a stored start. It is
+  written last, so that after an interruption, partitions without a position are not mistaken for added ones.
+- Only the coordinator of a group stores its start positions, for one request at a time.
 
 Tests: tests/system/server/test_server_group_starts.py, tests/system/clustering/test_group_starts.py.
 """
@@ -28,10 +27,10 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
-from liftbridge.broker.internal_streams.cursor_listing import CursorListing, PartitionOf
-from liftbridge.broker.internal_streams.cursors import Cursors
-from liftbridge.broker.internal_streams.missing_cursors import MissingCursors
+from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsets
+from liftbridge.broker.internal_streams.cursor_listing import CursorListing, StreamPartition
+from liftbridge.broker.internal_streams.cursors import CursorStore
+from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import Group
 from liftbridge.core.metadata.model import Stream
@@ -47,14 +46,14 @@ _OLDEST = api_pb2.GroupStart(position=api_pb2.EARLIEST)
 _logger = logging.getLogger("liftbridge.groups")
 
 
-class GroupStarts:
-    """Stores the starts of the groups that this server coordinates."""
+class GroupStartWriter:
+    """The writer of start positions for the consumer groups that this server coordinates."""
 
     def __init__(
         self,
         state: ClusterState,
-        cursors: Cursors,
-        missing_cursors: MissingCursors,
+        cursors: CursorStore,
+        missing_cursors: CursorInitializer,
         listing: CursorListing,
         offsets: PartitionOffsets,
     ) -> None:
@@ -63,19 +62,19 @@ class GroupStarts:
         self._missing_cursors = missing_cursors
         self._listing = listing
         self._offsets = offsets
-        # By group and name of a stream: the stream, and the number of its partitions with a stored start.
+        # By group and stream name: the stream's UUID, and how many of its partitions have a stored start.
         self._begun: defaultdict[str, dict[str, tuple[uuid.UUID, int]]] = defaultdict(dict)
         self._storing: dict[str, trio.Lock] = {}
 
     async def store(self, group: str, streams: Iterable[str], start: api_pb2.GroupStart) -> None:
-        """Store the missing starts of a group in some streams."""
+        """Store the start positions that a group still lacks in the given streams."""
         names = list(streams)
-        if not self._new(group, names):
+        if not self._incomplete_streams(group, names):
             return
         lock = self._storing.setdefault(group, trio.Lock())
         try:
             async with lock:
-                if new := self._new(group, names):  # somebody else may have stored them
+                if new := self._incomplete_streams(group, names):  # another request may have stored them
                     await self._store(group, new, start)
         except (MetadataError, RpcFailedError) as error:
             # The client stores the start of each partition when it reads it.
@@ -85,12 +84,12 @@ class GroupStarts:
                 self._storing.pop(group, None)
 
     def note(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Forget a group that has ended, after an operation that the controller has applied."""
+        """Forget a group whose last member has left. The controller calls this for each applied operation."""
         if isinstance(outcome, Group) and not outcome.members:
             self._begun.pop(outcome.group_id, None)
 
-    def _new(self, group: str, names: Iterable[str]) -> list[Stream]:
-        """Return the streams with partitions that the group may not have begun."""
+    def _incomplete_streams(self, group: str, names: Iterable[str]) -> list[Stream]:
+        """Return the streams in which the group may still lack start positions."""
         begun = self._begun.get(group, {})
         found = [stream for name in names if (stream := self._state.streams.get(name)) is not None]
         return [each for each in found if begun.get(each.name) != (each.stream_id, len(each.partitions))]
@@ -103,14 +102,15 @@ class GroupStarts:
             return
         positions = stored.by_group[group]
         read = {name for name, _ in positions}
-        # The group was reading an earlier stream of that name, so all of the new one is new to it.
+        # If a stream was deleted and recreated while the group read it, the group reads the new one from
+        # the start.
         begun = self._begun.get(group, {})
         replaced = {
             each.name for each in streams if begun.get(each.name, (each.stream_id, 0))[0] != each.stream_id
         }
-        missing: dict[PartitionOf, api_pb2.GroupStart] = {}
+        missing: dict[StreamPartition, api_pb2.GroupStart] = {}
         for stream in streams:
-            # Without any position, the group was deleted, and begins again.
+            # A group without any position was deleted, and starts afresh.
             count = counts.get((stream.name, 0), 0) if stream.name in read else 0
             async for partition in in_slices(stream.partitions):
                 where = stream.name, partition.id
@@ -129,13 +129,13 @@ class GroupStarts:
                 await self._note_begun(group, stream, counts.get((stream.name, 0), 0))
 
     async def _note_begun(self, group: str, stream: Stream, count: int) -> None:
-        """All partitions of a stream have a position. `count` is how many had one before."""
+        """Record that all partitions of a stream have a position, of which `count` had one before."""
         if count < len(stream.partitions):
             await self._cursors.put(stream.name, 0, BEGUN_CURSORS + group, len(stream.partitions))
         if group in self._state.groups:
             self._begun[group][stream.name] = stream.stream_id, len(stream.partitions)
 
-    async def _first(self, where: PartitionOf, start: api_pb2.GroupStart, bounds: Bounds) -> int:
+    async def _first(self, where: StreamPartition, start: api_pb2.GroupStart, bounds: OffsetRange) -> int:
         """Return the offset of the first message that the group gets."""
         if start.position == api_pb2.EARLIEST:
             return bounds.first

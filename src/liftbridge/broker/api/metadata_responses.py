@@ -1,16 +1,16 @@
 """The responses of `FetchMetadata` and `FetchPartitionMetadata`: brokers, streams, partitions and groups.
 
-Any server answers for the whole cluster from its copy of the metadata. Only a server with a replica knows the
-offsets of its log. For other partitions they are -1.
+Any server responds for the whole cluster from its copy of the metadata. It knows the offsets only of
+partitions with a local replica, and reports -1 for the others.
 
-Clients request all metadata when they connect and when a leader has changed, often many at the same time. The
-encoded form of each partition is therefore kept, and only changed partitions are encoded again. Concurrent
-requests for everything share one response object (`request_coalescing.py`), so that memory does not grow with
-the number of clients.
+Clients request all metadata when they connect and after a leader change, often many at once. The encoded
+form of each partition is therefore cached, and only changed partitions are re-encoded. Concurrent requests
+for all metadata share one response object (`request_coalescing.py`), so that memory does not grow with the
+number of clients.
 
 Invariants:
 - A response reflects everything that happened before its request.
-- The encoded form of a stream is deleted with the stream.
+- The cached encoding of a stream is dropped when the stream is deleted.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from liftbridge.net.rpc import Frames
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
-# How many partitions are checked before other tasks run. This takes about a millisecond if few have changed.
+# How many partitions are checked before yielding to other tasks. This takes about 1 ms if few have changed.
 PARTITIONS_PER_SLICE = 512
 
-# For how many addresses of this server whole responses are shared.
-MOST_ADDRESSES = 16
+# Full responses are shared for at most this many different addresses of this server.
+MAX_SHARED_RESPONSES = 16
 
 # Field numbers of FetchMetadataResponse, of StreamMetadata, and of the entries of a map.
 STREAMS_FIELD = api_pb2.FetchMetadataResponse.STREAMMETADATA_FIELD_NUMBER
@@ -46,15 +46,15 @@ PARTITIONS_FIELD = api_pb2.StreamMetadata.PARTITIONS_FIELD_NUMBER
 MAP_VALUE_FIELD = 2
 _KEY_TAG = b"\x08"
 
-# Names of the client's own machine, where it has forwarded ports.
+# Names under which a client reaches ports that are forwarded to its own machine.
 _LOCALHOST = frozenset({"localhost", "127.0.0.1", "::1"})
 ANY_SERVER = "*"
 INSIDE = -1
-"""The place of clients that use the ordinary addresses."""
+"""The network number of clients that use the ordinary addresses (see `ExternalAddresses`)."""
 
 
-class MetadataResponses:
-    """Answers `FetchMetadata`. `encoded` counts the encoded partitions, for tests."""
+class MetadataResponseBuilder:
+    """The builder of `FetchMetadata` responses. `encoded` counts partition encodings, for tests."""
 
     def __init__(self, server_id: str, own: OwnAddresses, state: ClusterState, streams: Streams) -> None:
         self.encoded = 0
@@ -62,10 +62,12 @@ class MetadataResponses:
         self._own = own
         self._state = state
         self._streams = streams
-        self._known: dict[str, _Encoded] = {}
+        self._known: dict[str, _EncodedStream] = {}
         self._encoding = trio.Lock()
         self._external = ExternalAddresses(own.external)
-        self._everything: dict[tuple[Address, int], CoalescedCall[Frames]] = {}  # by what clients are told
+        # The key is this server's address and the client's network, which determine the addresses in
+        # a response.
+        self._everything: dict[tuple[Address, int], CoalescedCall[Frames]] = {}
 
     async def of_cluster(self, request: api_pb2.FetchMetadataRequest, authority: str = "") -> Frames:
         """Describe all brokers, the requested streams (all if none is named), and the requested groups.
@@ -73,38 +75,40 @@ class MetadataResponses:
         `authority` is the address that the client has dialled. Returns the response with its length prefix.
         """
         dialled = parse_authority(authority)
-        own, place = self._address_for(dialled), self._external.place_of(dialled)
+        own, network = self._address_for(dialled), self._external.place_of(dialled)
         if not request.streams:
-            if (own, place) not in self._everything:
-                if len(self._everything) >= MOST_ADDRESSES:
+            if (own, network) not in self._everything:
+                if len(self._everything) >= MAX_SHARED_RESPONSES:
                     self._everything.clear()
-                self._everything[own, place] = CoalescedCall(partial(self._describe_everything, own, place))
-            everything = await self._everything[own, place].ask()
+                self._everything[own, network] = CoalescedCall(
+                    partial(self._describe_everything, own, network)
+                )
+            everything = await self._everything[own, network].ask()
             if not request.groups:
                 return everything
             parts: list[bytes | memoryview] = [memoryview(everything.data)[PREFIX_SIZE:]]
         else:
-            parts = [self._describe_brokers(own, place), *await self._describe_streams(request.streams)]
+            parts = [self._describe_brokers(own, network), *await self._describe_streams(request.streams)]
         return _framed([*parts, self._describe_groups(request.groups)])
 
     def _address_for(self, dialled: Address | None) -> Address:
-        """The address of this server for a client.
+        """Return the address under which this server is advertised to a client.
 
-        Clients of a single server have reached it where they dialled. In a cluster, that may have been a
-        proxy in front of all servers.
+        A single server can advertise the address that the client dialled. In a cluster, that address may
+        belong to a proxy in front of all servers.
         """
         alone = self._own.dialled and len(self._state.brokers) <= 1
         return dialled if alone and dialled is not None else self._own.client
 
     def servers_at(self, authority: str) -> set[str]:
-        """Return the servers, running or not, for which a client is given the address that it has dialled."""
+        """Return the servers, running or not, that are advertised under the address that a client dialled."""
         dialled = parse_authority(authority)
         given = self._addresses(self._address_for(dialled), self._external.place_of(dialled))
         return {server for server, (host, port) in given.items() if (host.lower(), port) == dialled}
 
-    async def _describe_everything(self, own: Address, place: int) -> Frames:
+    async def _describe_everything(self, own: Address, network: int) -> Frames:
         return _framed(
-            [self._describe_brokers(own, place), *await self._describe_streams(list(self._state.streams))]
+            [self._describe_brokers(own, network), *await self._describe_streams(list(self._state.streams))]
         )
 
     def _describe_groups(self, group_ids: Iterable[str]) -> bytes:
@@ -119,14 +123,13 @@ class MetadataResponses:
                 description.epoch = group.epoch
         return response.SerializeToString()
 
-    def _describe_brokers(self, own: Address, place: int) -> bytes:
-        """Describe the active brokers, for a client at `place`. This server is always included, because the
-        client has reached it."""
+    def _describe_brokers(self, own: Address, network: int) -> bytes:
+        """Encode the live brokers. This server is always included, because the client has reached it."""
         state = self._state
         response = api_pb2.FetchMetadataResponse(
             producerNumbers=state.feature_level >= NUMBERS_LEVEL, forwardsCalls=True
         )
-        for broker, (host, port) in self._addresses(own, place).items():
+        for broker, (host, port) in self._addresses(own, network).items():
             if broker != self._server_id and not state.brokers[broker].alive:
                 continue
             load = state.load(broker)
@@ -139,8 +142,8 @@ class MetadataResponses:
             )
         return response.SerializeToString()
 
-    def _addresses(self, own: Address, place: int) -> dict[str, Address]:
-        """Return the addresses of all brokers, for a client at `place` (`ExternalAddresses`)."""
+    def _addresses(self, own: Address, network: int) -> dict[str, Address]:
+        """Return the addresses of all brokers for a client in the given network (see `ExternalAddresses`)."""
         ordinary = {
             broker.id: (host, int(port))
             for broker in self._state.brokers.values()
@@ -148,11 +151,11 @@ class MetadataResponses:
             for host, _, port in [broker.addresses[0].rpartition(":")]
         }
         ordinary[self._server_id] = own
-        return {server: self._external.address(server, place) or each for server, each in ordinary.items()}
+        return {server: self._external.address(server, network) or each for server, each in ordinary.items()}
 
     async def _describe_streams(self, names: Sequence[str]) -> list[bytes]:
-        """Return an entry for each name."""
-        entries, looked_at = [], 0
+        """Return the encoded `StreamMetadata` entry of each named stream."""
+        entries, checked = [], 0
         async with self._encoding:
             for name in names:
                 stream = self._state.streams.get(name)
@@ -162,11 +165,11 @@ class MetadataResponses:
                     continue
                 known = self._known.get(name)
                 if known is None or not known.describes(stream):
-                    known = self._known[name] = _Encoded(stream)
+                    known = self._known[name] = _EncodedStream(stream)
                 for model in stream.partitions:
-                    self.encoded += known.look_at(model, self._streams.partition(name, model.id))
-                    looked_at += 1
-                    if looked_at % PARTITIONS_PER_SLICE == 0:
+                    self.encoded += known.update(model, self._streams.partition(name, model.id))
+                    checked += 1
+                    if checked % PARTITIONS_PER_SLICE == 0:
                         await trio.lowlevel.checkpoint()
                 entries.append(known.entry())
             if len(self._known) > len(self._state.streams):
@@ -176,8 +179,8 @@ class MetadataResponses:
         return entries
 
 
-class _Encoded:
-    """The last encoded form of a stream."""
+class _EncodedStream:
+    """The cached protobuf encoding of one stream's metadata."""
 
     __slots__ = (
         "_entry",
@@ -205,21 +208,20 @@ class _Encoded:
                 mirrorSource=stream.mirror.source, mirrorStream=stream.mirror.stream
             )
             self._head += copied.SerializeToString()
-        # By partition id: the encoded values, the part that depends only on the metadata, and the whole
-        # entry.
+        # By partition id: the values that were last encoded, the encoding of the fields that come from the
+        # cluster metadata, and the complete encoded entry.
         self._seen: list[object] = []
         self._models: list[tuple[PartitionModel, bytes]] = []
         self._partitions: list[bytes] = []
         self._entry: bytes | None = None
 
     def describes(self, stream: Stream) -> bool:
-        """Whether a stream differs from the encoded one only in its partitions."""
+        """Return whether the cache is still valid for a stream, apart from changes in its partitions."""
         same = self._stream_id == stream.stream_id and self._more_subjects == stream.more_subjects
         return same and self._mirror is stream.mirror
 
-    def look_at(self, model: PartitionModel, partition: Partition | None) -> bool:
-        """Encode a partition if it has changed, and return whether it has. Call this in the order of the
-        ids."""
+    def update(self, model: PartitionModel, partition: Partition | None) -> bool:
+        """Re-encode a partition if it has changed, and return whether it had. Call in id order."""
         if partition is None:
             seen: tuple[object, ...] = (model,)
         else:
@@ -254,14 +256,14 @@ class _Encoded:
         return True
 
     def entry(self) -> bytes:
-        """Return the entry of the response."""
+        """Return the encoded entry of this stream for a `FetchMetadataResponse`."""
         if self._entry is None:
             self._entry = _field(STREAMS_FIELD, b"".join([self._head, *self._partitions]))
         return self._entry
 
 
 def _framed(parts: Sequence[bytes | memoryview]) -> Frames:
-    """Join the parts of a response to one message with its length prefix."""
+    """Join the parts of a response into one length-prefixed gRPC message."""
     return Frames(b"".join([message_prefix(sum(map(len, parts))), *parts]))
 
 
@@ -319,40 +321,40 @@ def _describe_model(entry: api_pb2.PartitionMetadata, model: PartitionModel) -> 
 
 
 class ExternalAddresses:
-    """The addresses in `external.addresses`, by server and place.
+    """The addresses in the setting `external.addresses`, by server and client network.
 
-    Clients outside of the servers' network come through a load balancer, a port mapping or a forwarded port
-    for each server. A client shows by the address that it has dialled where it is, because gRPC sends that
-    address with each call. A server may have several such addresses, for clients at several places: the first
-    ones of all servers belong together, the second ones, and so on. The id `*` stands for an address that
-    leads to any server. Clients get it for each server that has no address of its own at that place.
+    Clients outside the servers' network connect through a load balancer, a port mapping or one forwarded port
+    per server. gRPC sends the dialled address with each call, which reveals the client's network. A server
+    may have several external addresses for different networks: the first addresses of all servers form
+    network 0, the second ones network 1, and so on. The server id `*` marks an address that leads to any
+    server; it is advertised for each server without an address of its own in that network.
     """
 
     def __init__(self, listed: Iterable[tuple[str, Address]]) -> None:
-        self._places: dict[Address, int] = {}
+        self._networks: dict[Address, int] = {}
         self._addresses: dict[tuple[str, int], Address] = {}
         seen: Counter[str] = Counter()
         for server_id, (host, port) in listed:
-            self._places.setdefault(_place((host, port)), seen[server_id])
+            self._networks.setdefault(_normalized((host, port)), seen[server_id])
             self._addresses[server_id, seen[server_id]] = host, port
             seen[server_id] += 1
 
     def place_of(self, dialled: Address | None) -> int:
-        """Return the place of a client that has dialled an address."""
-        return INSIDE if dialled is None else self._places.get(_place(dialled), INSIDE)
+        """Return the number of the network from which a client has dialled an address."""
+        return INSIDE if dialled is None else self._networks.get(_normalized(dialled), INSIDE)
 
-    def address(self, server_id: str, place: int) -> Address | None:
-        """Return the address of a server for clients at a place. None if they use the ordinary one."""
-        return self._addresses.get((server_id, place)) or self._addresses.get((ANY_SERVER, place))
+    def address(self, server_id: str, network: int) -> Address | None:
+        """Return a server's address for clients in a network, or None if they use its ordinary address."""
+        return self._addresses.get((server_id, network)) or self._addresses.get((ANY_SERVER, network))
 
 
-def _place(address: Address) -> Address:
+def _normalized(address: Address) -> Address:
     host, port = address
     return "localhost" if host in _LOCALHOST else host.lower(), port
 
 
 def parse_authority(authority: str) -> Address | None:
-    """Return the host, in lower case, and the port that a client has dialled. None if it has not told."""
+    """Return the lower-case host and the port that a client dialled, or None if it sent no valid address."""
     try:
         parts = urlsplit(f"//{authority}")
         host, port = parts.hostname, parts.port

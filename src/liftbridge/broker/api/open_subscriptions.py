@@ -1,6 +1,6 @@
-"""The subscriptions that are open on this server, for operators who ask who reads a stream.
+"""The registry of open subscriptions on this server, for `DescribeReaders`.
 
-An entry only refers to what its call has anyway. Names and figures are worked out when somebody asks.
+An entry only references objects that its call holds anyway. Client names and lag are computed on request.
 
 Invariant: an entry exists exactly as long as its call delivers messages.
 
@@ -24,14 +24,14 @@ from liftbridge.net.rpc import CallContext
 from liftbridge.proto import api_pb2, cluster_pb2
 
 SUBSCRIPTIONS = "subscriptions.list"
-# The maximum number of subscriptions in the answer of one server.
+# The maximum number of subscriptions that one server lists.
 MAX_SUBSCRIPTIONS = 10_000
 _AGENT_CHARACTERS = 100
 
 
 @dataclass(eq=False, slots=True)
-class _Open:
-    """One subscription."""
+class _OpenSubscription:
+    """One subscription that is currently delivering messages."""
 
     partition: Partition
     wanted: Range
@@ -48,7 +48,7 @@ class _Open:
         """The number of committed offsets that are still to be sent."""
         data, stop = self.partition.data, self.wanted.stop
         if not data.is_open:
-            return 0  # the call ends as soon as its client takes what was sent
+            return 0  # the call ends as soon as the client has read what was already sent
         if self.wanted.reverse:
             return max(0, self.following + 1 - max(stop or 0, data.start_offset))
         last = data.high_watermark if stop is None else min(stop, data.high_watermark)
@@ -56,19 +56,22 @@ class _Open:
 
 
 class OpenSubscriptions:
-    """The subscriptions of one server."""
+    """The registry of the subscriptions that are open on this server."""
 
     def __init__(self, broker: str, authorizer: Authorizer | None) -> None:
         self._broker = broker
         self._client_of = identity_of if authorizer is None else authorizer.client_of
-        self._by_stream: dict[str, set[_Open]] = {}
+        self._by_stream: dict[str, set[_OpenSubscription]] = {}
 
     @asynccontextmanager
     async def listed(
         self, partition: Partition, wanted: Range, consumer: api_pb2.Consumer, context: CallContext
     ) -> AsyncIterator[None]:
-        """List a subscription while the block runs."""
-        name, entry = partition.stream.name, _Open(partition, wanted, consumer, context, time.time_ns())
+        """Register a subscription for the duration of the block."""
+        name, entry = (
+            partition.stream.name,
+            _OpenSubscription(partition, wanted, consumer, context, time.time_ns()),
+        )
         entries = self._by_stream.setdefault(name, set())
         entries.add(entry)
         try:
@@ -79,19 +82,19 @@ class OpenSubscriptions:
                 del self._by_stream[name]
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer another server. Raises OperationError for an invalid request."""
+        """List local subscriptions for another server. Raises OperationError for an invalid request."""
         request = decode_message(cluster_pb2.DescribeReadersRequest, payload, "a question about readers")
         return (await self.describe(request)).SerializeToString()
 
     async def describe(
         self, request: cluster_pb2.DescribeReadersRequest
     ) -> cluster_pb2.DescribeReadersResponse:
-        """Return the subscriptions to a stream. Of too many, return those with the greatest lag."""
+        """Return the subscriptions to a stream. If there are too many, return those with the greatest lag."""
         partitions = frozenset(request.partitions)
         found = [
             each
             for each in self._by_stream.get(request.stream, ())
-            # A client that takes nothing keeps its call to an earlier stream of this name open.
+            # A stalled client can keep its call open after the stream was deleted and recreated.
             if each.partition.state is not State.DELETED
             and (not partitions or each.partition.model.id in partitions)
         ]
@@ -106,7 +109,7 @@ class OpenSubscriptions:
             response.subscriptions.append(self._describe(each))
         return response
 
-    def _describe(self, entry: _Open) -> cluster_pb2.SubscriptionDescription:
+    def _describe(self, entry: _OpenSubscription) -> cluster_pb2.SubscriptionDescription:
         agent = next((value for name, value in entry.context.metadata if name == "user-agent"), "")
         group = entry.consumer.groupId
         return cluster_pb2.SubscriptionDescription(
@@ -116,7 +119,7 @@ class OpenSubscriptions:
             client=self._client_of(entry.context),
             agent=str(agent)[:_AGENT_CHARACTERS],
             group=group,
-            consumer=entry.consumer.consumerId if group else "",  # without a group, nobody has checked it
+            consumer=entry.consumer.consumerId if group else "",  # the id is validated only with a group
             since=entry.since,
             next=entry.following,
             lag=entry.lag,

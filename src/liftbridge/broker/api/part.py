@@ -1,8 +1,8 @@
-"""The part of the server that answers: other servers about this one, clients, and operators.
+"""The service that handles requests from clients, operators and other servers.
 
-Other servers can ask before this one takes part in the cluster. Clients and operators can when it can lead
-partitions and has the cursors (`start`). An orderly stop begins here: others take over the partitions, and
-the open calls end.
+Requests from other servers are handled even before this server joins the cluster. Clients and operators are
+served once it can lead partitions and the cursors are available (`start`). A graceful shutdown begins here:
+other servers take over the partitions, and then the open calls are closed.
 
 Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_every_rpc.py.
 """
@@ -16,56 +16,56 @@ import trio
 
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
-from liftbridge.broker.api.erasing import ERASURE_STATE, PLAN_ERASURE, Erasing
-from liftbridge.broker.api.explaining import EXPLAIN, Explaining
+from liftbridge.broker.api.erasing import ERASURE_STATE, PLAN_ERASURE, EraseHandler
+from liftbridge.broker.api.explaining import EXPLAIN, ExplainHandler
 from liftbridge.broker.api.group_admin import GroupAdmin
-from liftbridge.broker.api.group_lag import GroupLags
-from liftbridge.broker.api.group_starts import GroupStarts
-from liftbridge.broker.api.metadata_responses import MetadataResponses
+from liftbridge.broker.api.group_lag import GroupLagMonitor
+from liftbridge.broker.api.group_starts import GroupStartWriter
+from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
 from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsets
 from liftbridge.broker.api.queue_servicer import QueueServicer
-from liftbridge.broker.api.restoring import Restoring
-from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, ServerHealth
-from liftbridge.broker.api.state_stores import ClusterStores
+from liftbridge.broker.api.restoring import RestoreHandler
+from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, HealthCollector
+from liftbridge.broker.api.state_stores import ClusterStateStores
 from liftbridge.broker.api.stream_admin import PLAN_PURGE, StreamAdmin
-from liftbridge.broker.api.stream_readers import StreamReaders
+from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.part import Storage
-from liftbridge.broker.forwarding.callers import GET_KEY, Callers
+from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
 from liftbridge.broker.forwarding.forwarder import Forwarder
-from liftbridge.broker.internal_streams.activity import Activity
+from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitions, create_internal_streams
 from liftbridge.broker.internal_streams.cursor_listing import LIST, CursorListing
-from liftbridge.broker.internal_streams.cursors import Cursors
-from liftbridge.broker.internal_streams.missing_cursors import STORE_MISSING, MissingCursors
+from liftbridge.broker.internal_streams.cursors import CursorStore
+from liftbridge.broker.internal_streams.missing_cursors import STORE_MISSING, CursorInitializer
 from liftbridge.broker.internal_streams.publisher import InternalPublisher
 from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroups
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Part, Parts, ServerProblem, ServerStartError
 from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
-from liftbridge.broker.queues.queues import Queues
+from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.broker.replication.part import Replication
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
 from liftbridge.util.prometheus import Families
 
-# The time limits of a stop: for reporting the health status, and for open calls.
-TELL_HEALTH_SECONDS = 1.0
-GRACE_SECONDS = 1.0
+# Timeouts during shutdown: for notifying health watchers, and for open calls to finish.
+HEALTH_NOTIFY_TIMEOUT = 1.0
+SHUTDOWN_GRACE_PERIOD = 1.0
 
 
 class Api(Part):
-    """See the module."""
+    """The service that creates the gRPC servicers and registers the handlers of requests between servers."""
 
     _clients: ApiServicer
     _forwarder: Forwarder | None = None
-    _group_lags: GroupLags | None = None
-    _queues: Queues | None = None
+    _group_lags: GroupLagMonitor | None = None
+    _queues: QueueManager | None = None
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
@@ -74,11 +74,11 @@ class Api(Part):
         cluster, controller = self._metadata.cluster, self._metadata.controller
         self._groups = ConsumerGroups(controller, parts.config.groups)
         self._stream_admin = StreamAdmin(parts)
-        self._erasing = Erasing(parts)
-        self._health = ServerHealth(parts)
-        self._explaining = Explaining(parts, self._health)
+        self._erasing = EraseHandler(parts)
+        self._health = HealthCollector(parts)
+        self._explaining = ExplainHandler(parts, self._health)
         self._subscriptions = OpenSubscriptions(controller.broker, parts[Access].authorizer)
-        self._callers = Callers()
+        self._callers = ForwardedIdentityVerifier()
         cluster.answers |= {
             GET_KEY: self._callers.answer_key,
             HEALTH: self._health.answer_health,
@@ -92,9 +92,9 @@ class Api(Part):
         }
 
     async def start(self) -> None:
-        """Take part in the cluster, and answer clients as soon as this server can lead partitions.
+        """Join the cluster, and start serving clients as soon as this server can lead partitions.
 
-        Raises BootstrapError, InternalStreamError, ServerStartError.
+        Raises BootstrapError, InternalStreamError and ServerStartError.
         """
         config, metadata, partitions = self._parts.config, self._metadata, self._partitions
         await metadata.join(partitions.local, self._parts[Storage])
@@ -122,19 +122,21 @@ class Api(Part):
         self._forwarder.upstreams.use_tls(ssl_context)
 
     def _add_services(self, publisher: InternalPublisher) -> None:
-        """Create what uses the internal streams, and then the services."""
+        """Create the components that depend on the internal streams, and register the gRPC servicers."""
         config, controller, partitions = self._parts.config, self._metadata.controller, self._partitions
         broker, state, streams = controller.broker, controller.state, partitions.streams
         cluster, data, ask = self._metadata.cluster, self._parts.data, self._metadata.cluster.ask_broker
         internal = InternalPartitions(state, streams, partitions.pausing.ready)
-        cursors = Cursors(
+        cursors = CursorStore(
             state, controller.refresh, internal, publisher, config.cursors.index_max_bytes, data.path
         )
         self.tasks.start_soon(cursors.warm)
         listing = CursorListing(broker, state, cursors, ask)
-        offsets = PartitionOffsets(controller, streams, partitions.pausing, self._health.describe, ask)
-        missing_cursors = MissingCursors(broker, state, cursors, ask)
-        group_starts = GroupStarts(state, cursors, missing_cursors, listing, offsets)
+        offsets = PartitionOffsets(
+            controller, streams, partitions.pausing, self._health.describe, cluster.ask_any
+        )
+        missing_cursors = CursorInitializer(broker, state, cursors, ask)
+        group_starts = GroupStartWriter(state, cursors, missing_cursors, listing, offsets)
         controller.subscribe(group_starts.note)
         cluster.answers |= {
             LIST: listing.answer,
@@ -143,29 +145,35 @@ class Api(Part):
             COUNT: offsets.answer_count,
         }
         if config.http.listen is not None:
-            self._group_lags = GroupLags(broker, state, listing, offsets)
+            self._group_lags = GroupLagMonitor(broker, state, listing, offsets)
             self.tasks.start_soon(self._group_lags.run)
         if config.activity.stream_enabled:
-            activity = Activity(config.activity, data.path, controller, internal, publisher)
-            controller.subscribe(activity.note, activity.look)
+            activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
+            controller.subscribe(activity.note, activity.on_snapshot)
             self.tasks.start_soon(activity.run)
         authorizer = self._parts[Access].authorizer
-        responses = MetadataResponses(broker, self._connections.addresses, state, streams)
+        responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams)
         forwarder = self._forwarder = Forwarder(self._parts, self.tasks, self._callers, responses.servers_at)
         self._clients = ApiServicer(
             self._parts, cursors, self._groups, group_starts, self._subscriptions, responses, forwarder
         )
-        self._queues = Queues(self._parts, self.tasks, partial(self._erasing.copy_erasures, only_stored=True))
+        self._queues = QueueManager(
+            self._parts, self.tasks, partial(self._erasing.copy_erasures, only_stored=True)
+        )
         workers = QueueServicer(self._queues, authorizer, self._parts[Quotas], forwarder)
-        stores = ClusterStores(state, cursors, listing, missing_cursors, self._queues.store, self._erasing)
+        stores = ClusterStateStores(
+            state, cursors, listing, missing_cursors, self._queues.store, self._erasing
+        )
         self._parts[Mirrors].use_stores(stores)
         operators = ClusterServicer(
             self._parts,
             self._stream_admin,
             self._health,
             GroupAdmin(controller, cursors, listing, offsets),
-            StreamReaders(controller, listing, offsets, self._subscriptions, self._health, workers.admin),
-            Restoring(self._parts, stores, self._health.describe),
+            DescribeReadersHandler(
+                controller, listing, offsets, self._subscriptions, self._health, workers.admin
+            ),
+            RestoreHandler(self._parts, stores, self._health.describe),
             erasing=self._erasing,
             explaining=self._explaining,
             forwarder=forwarder,
@@ -179,21 +187,22 @@ class Api(Part):
     async def stop(self) -> None:
         health = self._connections.health
         health.set_serving(False)
-        assert self._forwarder is not None, "only a part that has started is stopped"
+        assert self._forwarder is not None, "only a started service is stopped"
         self._forwarder.go_subscriptions.before_leaving()
         if self._queues is not None:
             await self._queues.stop()
         await self._metadata.cluster.transfer_leadership(
             self._partitions.transfer.transfer_all, self._partitions.readiness.wait
         )
-        # A removed server has nothing left to transfer, but may have lost its last leadership a moment ago.
+        # A removed server has no leadership left to transfer, but may still hold messages for the next leader
+        # of its last one.
         await self._parts[Replication].held_messages.wait_all_taken()
-        with trio.move_on_after(TELL_HEALTH_SECONDS):
+        with trio.move_on_after(HEALTH_NOTIFY_TIMEOUT):
             await health.wait_notified()
         await self._forwarder.go_subscriptions.before_ending_publishers()
-        with trio.move_on_after(GRACE_SECONDS):
+        with trio.move_on_after(SHUTDOWN_GRACE_PERIOD):
             await self._clients.finish_publishing()
-        await self._connections.rpc.shutdown(GRACE_SECONDS)
+        await self._connections.rpc.shutdown(SHUTDOWN_GRACE_PERIOD)
 
     def problems(self) -> list[ServerProblem]:
         return [problem for found in self._queue_problems().values() for problem in found[:MAX_REPORTED]]
@@ -210,10 +219,10 @@ class Api(Part):
         if self._group_lags is None:
             return
         lags = self._group_lags.current
-        text = "Messages that a consumer group has still to read, as far as this server keeps its positions."
+        text = "Messages that a consumer group has yet to read, for the positions that this server stores."
         family = found.gauge("group_lag", text)
         if len(lags) <= self._parts.config.http.metrics_max_partitions:
             for each in lags:
                 labels = {"group": each.group, "stream": each.stream, "partition": str(each.partition)}
                 family.add(each.lag, **labels)
-        found.gauge("group_lag_max", "The largest of them.", max((each.lag for each in lags), default=0))
+        found.gauge("group_lag_max", "The largest group lag.", max((each.lag for each in lags), default=0))

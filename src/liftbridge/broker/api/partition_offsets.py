@@ -1,10 +1,10 @@
-"""Finds out how far partitions go and what a group has still to read, whichever servers lead them.
+"""Determines the offset ranges of partitions and the lag of readers, on whichever servers lead them.
 
-Offsets alone would count messages that nobody can read any more: compaction and expiry leave gaps. So the
-leader of a partition counts. It knows the number of messages in each segment, and reads only segments that
-begin in front of the position and have gaps, or whose messages expire.
+A difference of offsets overstates the lag, because compaction and expiry leave gaps. The partition leader
+therefore counts the messages. It knows the number of messages in each segment, and has to read only segments
+that start before the position and have gaps, or that contain expiring messages.
 
-Servers of earlier versions cannot count. Then the lag is the number of offsets.
+If the leader runs an earlier version that cannot count, the lag is the difference of offsets.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 import trio
 
-from liftbridge.broker.internal_streams.cursor_listing import Ask, PartitionOf
+from liftbridge.broker.internal_streams.cursor_listing import Ask, StreamPartition
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.partitions.partition import Partition, State
@@ -34,35 +34,37 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 FIND_TIME = "partitions.find-time"
 COUNT = "partitions.count"
-# How long another server may take to count. After that, offsets are counted.
-COUNT_SECONDS = 3.0
-# The maximum number of partitions in a request to count.
+# How long another server may take to count messages, before the lag falls back to a difference of offsets.
+COUNT_TIMEOUT = 3.0
+# The maximum number of partitions in one count request.
 PARTITIONS_PER_REQUEST = 10_000
-# How many partitions are resumed at a time. They share disk syncs of the metadata.
+# How many partitions are resumed concurrently, so that they share syncs of the metadata journal.
 RESUMES_AT_ONCE = 64
 
 Describe = Callable[[cluster_pb2.DescribeStreamsRequest], Awaitable[cluster_pb2.DescribeStreamsResponse]]
-# A partition, and the offset of the last message that a group has handled there. If it is negative, the group
-# begins with the oldest message.
-Position = tuple[PartitionOf, int]
+# A partition, and the offset of the last message that a reader has handled in it. A negative offset means
+# that the reader starts at the oldest message.
+ReaderPosition = tuple[StreamPartition, int]
 
 
 @dataclass(frozen=True)
-class Bounds:
-    """The committed messages of a partition: the offset of the oldest one, and the next one to be
-    committed."""
+class OffsetRange:
+    """The range of committed messages in a partition: the oldest offset, and the next one to be committed."""
 
     first: int
     next: int
 
     def lag(self, position: int) -> int:
-        """Return how many offsets a group has still to read."""
+        """Return the number of committed offsets after a position."""
         return max(0, self.next - max(self.first, position + 1))
 
 
 class PartitionOffsets:
-    """Answers for partitions with their leader here, and asks other servers. `describe` returns the offsets
-    of partitions, whichever server leads them."""
+    """Cluster-wide queries for offset ranges, message counts and offsets by time.
+
+    `describe` returns the offsets of partitions from their leaders. `ask` sends a request to any server,
+    including this one.
+    """
 
     def __init__(
         self, controller: Controller, streams: Streams, pausing: PauseManager, describe: Describe, ask: Ask
@@ -74,8 +76,8 @@ class PartitionOffsets:
         self._describe = describe
         self._ask = ask
 
-    async def bounds(self, streams: Iterable[str]) -> dict[PartitionOf, Bounds]:
-        """Return the offsets of all partitions of some streams whose leaders answer."""
+    async def bounds(self, streams: Iterable[str]) -> dict[StreamPartition, OffsetRange]:
+        """Return the offset ranges of all partitions of the given streams whose leaders respond."""
         names = sorted(streams)
         if not names:
             return {}
@@ -86,11 +88,11 @@ class PartitionOffsets:
                 each.partitions, each.first, each.high_watermark, strict=True
             ):
                 if first >= 0:
-                    found[each.stream, partition] = Bounds(first, committed + 1)
+                    found[each.stream, partition] = OffsetRange(first, committed + 1)
         return found
 
-    async def bounds_of(self, places: Collection[PartitionOf]) -> dict[PartitionOf, Bounds]:
-        """As `bounds`, for some partitions. Those that are paused and not known are resumed."""
+    async def bounds_of(self, places: Collection[StreamPartition]) -> dict[StreamPartition, OffsetRange]:
+        """Return offset ranges as `bounds` does, resuming paused partitions where necessary."""
         names = {stream for stream, _ in places}
         found = await self.bounds(names)
         paused = [where for where in places if where not in found and self._state.partition(*where).paused]
@@ -109,11 +111,11 @@ class PartitionOffsets:
     # -- counting messages -------------------------------------------------------------------------------
 
     async def lags(
-        self, positions: Collection[Position], bounds: Mapping[PartitionOf, Bounds]
-    ) -> dict[Position, int]:
-        """Return the number of messages behind positions, in the partitions that are in `bounds`."""
-        found: dict[Position, int] = {}
-        by_leader: defaultdict[str, list[Position]] = defaultdict(list)
+        self, positions: Collection[ReaderPosition], bounds: Mapping[StreamPartition, OffsetRange]
+    ) -> dict[ReaderPosition, int]:
+        """Return the number of messages after each position, for the partitions in `bounds`."""
+        found: dict[ReaderPosition, int] = {}
+        by_leader: defaultdict[str, list[ReaderPosition]] = defaultdict(list)
         async for position in in_slices(positions):
             where, offset = position
             if where not in bounds:
@@ -128,18 +130,20 @@ class PartitionOffsets:
                     nursery.start_soon(self._ask_count, leader, asked, found)
         return found
 
-    async def _ask_count(self, leader: str, positions: list[Position], found: dict[Position, int]) -> None:
+    async def _ask_count(
+        self, leader: str, positions: list[ReaderPosition], found: dict[ReaderPosition, int]
+    ) -> None:
         for first in range(0, len(positions), PARTITIONS_PER_REQUEST):
             part = positions[first : first + PARTITIONS_PER_REQUEST]
             if leader == self._controller.broker:
                 found |= await self._count(part)
                 continue
             query = _encoded((position, position[1]) for position in part)
-            with trio.move_on_after(COUNT_SECONDS) as scope:
+            with trio.move_on_after(COUNT_TIMEOUT) as scope:
                 try:
                     raw = await self._ask(leader, COUNT, query)
                 except NoAnswerError:
-                    return  # its version is too old, or it has just gone
+                    return  # the leader is too old to count, or has just died
                 counts = internal_pb2.CursorPage.FromString(raw).cursors
                 for position, each in zip(part, counts, strict=True):
                     if each.offset >= 0:
@@ -148,16 +152,18 @@ class PartitionOffsets:
                 return
 
     async def answer_count(self, payload: bytes) -> bytes:
-        """Answer another server: replace each position by the number of messages behind it, and by -1 if
-        that is not known here. Raises OperationError for an invalid request."""
+        """Count the messages after each position for another server, with -1 where the count is unknown.
+
+        Raises OperationError for an invalid request.
+        """
         query = decode_message(internal_pb2.CursorPage, payload, "a question about positions")
         positions = [((each.stream, each.partition), each.offset) for each in query.cursors]
         counts = await self._count(positions)
         return _encoded((position, counts.get(position, -1)) for position in positions)
 
-    async def _count(self, positions: Iterable[Position]) -> dict[Position, int]:
-        """Count the messages behind positions in partitions with their leader here."""
-        ranges: dict[Position, tuple[Log, int, int]] = {}
+    async def _count(self, positions: Iterable[ReaderPosition]) -> dict[ReaderPosition, int]:
+        """Count the messages after each position, in the partitions that this server leads."""
+        ranges: dict[ReaderPosition, tuple[Log, int, int]] = {}
         async for position in in_slices(positions):
             (stream, number), offset = position
             partition = self._streams.partition(stream, number)
@@ -166,7 +172,7 @@ class PartitionOffsets:
         if not ranges:
             return {}
 
-        def count() -> dict[Position, int]:
+        def count() -> dict[ReaderPosition, int]:
             return {
                 position: found
                 for position, wanted in ranges.items()
@@ -177,8 +183,8 @@ class PartitionOffsets:
 
     # -- finding messages by time ------------------------------------------------------------------------
 
-    async def find_time(self, where: PartitionOf, time: int) -> int:
-        """Return the offset of the first message that is not older than a time. Raises MetadataError."""
+    async def find_time(self, where: StreamPartition, time: int) -> int:
+        """Return the offset of the first message at or after a timestamp. Raises MetadataError."""
         name, number = where
         try:
             await self._pausing.resumed(name, number)
@@ -187,24 +193,21 @@ class PartitionOffsets:
         stream = self._state.stream(name)
         leader = stream.partitions[number].leader
         query = internal_pb2.OffsetQuery(stream_id=stream.stream_id.bytes, partition=number, time=time)
-        if leader == self._controller.broker:
-            answer = await self._find_own(query)
-        else:
-            try:
-                raw = await self._ask(leader, FIND_TIME, query.SerializeToString())
-            except NoAnswerError as error:
-                text = (
-                    f"{leader}, which leads partition {number} of stream {shown(name)}, cannot search by "
-                    "time: it cannot be reached, or its version is too old; give an offset instead"
-                )
-                raise MetadataError(MetadataCode.FAILED_PRECONDITION, text) from error
-            answer = internal_pb2.OffsetAnswer.FromString(raw)
+        try:
+            raw = await self._ask(leader, FIND_TIME, query.SerializeToString())
+        except NoAnswerError as error:
+            text = (
+                f"{leader}, which leads partition {number} of stream {shown(name)}, cannot search by "
+                "time: it cannot be reached, or its version is too old; give an offset instead"
+            )
+            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text) from error
+        answer = internal_pb2.OffsetAnswer.FromString(raw)
         if answer.refusal:
             raise MetadataError(MetadataCode.INTERNAL, answer.refusal)
         return answer.offset
 
     async def answer_find_time(self, payload: bytes) -> bytes:
-        """Answer another server that searches by time. Raises OperationError for an invalid request."""
+        """Search a local replica by time for any server. Raises OperationError for an invalid request."""
         query = decode_message(internal_pb2.OffsetQuery, payload, "a question about a time")
         return (await self._find_own(query)).SerializeToString()
 
@@ -221,8 +224,7 @@ class PartitionOffsets:
 
 
 def _range(partition: Partition, position: int) -> tuple[Log, int, int] | None:
-    """Return the log, and the first offset behind a position and behind the committed messages. None if the
-    log is not open here."""
+    """Return the log and the range of committed offsets after a position, or None unless it is led here."""
     if partition.state is not State.LEADING or not partition.data.is_open:
         return None
     return (
@@ -232,8 +234,8 @@ def _range(partition: Partition, position: int) -> tuple[Log, int, int] | None:
     )
 
 
-def _encoded(positions: Iterable[tuple[Position, int]]) -> bytes:
-    """Encode positions, each with a number."""
+def _encoded(positions: Iterable[tuple[ReaderPosition, int]]) -> bytes:
+    """Encode the partition of each position, with the accompanying number in the field `offset`."""
     return internal_pb2.CursorPage(
         cursors=[
             internal_pb2.Cursor(stream=stream, partition=partition, offset=number)

@@ -1,8 +1,9 @@
-"""The RPCs of `proto.API` that publish: `Publish`, `PublishAsync` and `PublishToSubject`.
+"""The publish RPCs of `proto.API`: `Publish`, `PublishAsync` and `PublishToSubject`.
 
-All of them give their requests to the publish pipeline (native/wire/publish.pxi), which checks, sends and
-answers them. This normally happens while the socket is read, and wakes no task. If a request has to wait, the
-pipeline stops before it, and the task of the call waits here and then offers it again.
+All three pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
+answers them. This normally happens inline while the socket is read, without waking a task. If a request has
+to wait for something (an `Obstacle`), the pipeline stops before it; the call's task then waits here and feeds
+the request again.
 
 Invariant: the task of a call and the reader of its socket never publish at the same time.
 
@@ -21,7 +22,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from liftbridge.broker.api.ack_inboxes import AckInboxes
+from liftbridge.broker.api.ack_inboxes import AckInboxValidator
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.partitions.part import Partitions
@@ -49,18 +50,17 @@ from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# How long PublishAsync waits for acks while too many are outstanding, and after the last message of the
-# client.
-ACK_TIMEOUT_SECONDS = 5.0
-# The same while the server stops. It ends all calls after a second.
-STOPPING_ACKS_SECONDS = 0.8
+# How long PublishAsync waits for acks when too many are outstanding, and after the client's last message.
+ACK_TIMEOUT = 5.0
+# The wait for the last acks during shutdown, which closes all calls after one second.
+SHUTDOWN_ACK_TIMEOUT = 0.8
 # The response to a publish without an ack, with its length prefix.
 NO_ACK = message_frame(api_pb2.PublishResponse().SerializeToString())
 
 _Error = api_pb2.PublishAsyncError
-# The pipeline answers with the error codes of `PublishAsync`, while unary calls have a status. A wrong offset
-# is UNKNOWN there, as in the original Liftbridge. Temporary errors are UNKNOWN too, because clients retry
-# those.
+# The pipeline reports errors with the codes of `PublishAsync`, but unary calls need a gRPC status. An
+# incorrect expected offset becomes UNKNOWN, as in the original Liftbridge. So do temporary errors, because
+# clients retry on UNKNOWN.
 _STATUS_OF_ERROR: dict[int, StatusCode] = {
     _Error.BAD_REQUEST: StatusCode.INVALID_ARGUMENT,
     _Error.NOT_FOUND: StatusCode.NOT_FOUND,
@@ -72,16 +72,16 @@ _STATUS_OF_ERROR: dict[int, StatusCode] = {
 Owner = TypeVar("Owner")
 
 
-class _StoppingError(Exception):
-    """The server stops, so it takes no more messages of a call."""
+class _ServerStoppingError(Exception):
+    """The server is shutting down and accepts no more messages on this call."""
 
 
-class _Wakeups:
-    """Wakes the tasks of a call.
+class _PublishCallSignals:
+    """The signals that wake the tasks of one publish call.
 
     Attributes:
-        answers: set when there are answers that a task has to send (see `PublishCall.outlet`).
-        progress: set when answers have arrived or were sent.
+        answers: set when there are responses that a task has to send (see `PublishCall.outlet`).
+        progress: set when responses have arrived or have been sent.
     """
 
     def __init__(self) -> None:
@@ -93,16 +93,19 @@ class _Wakeups:
         self.progress.set()
 
 
-class _InlineOwner:
-    """Ends a `Publish` that has no task."""
+class _InlinePublishCallback:
+    """The pipeline's callback holder for a `Publish` that is served without a task."""
 
     __slots__ = ("answered",)
     answered: Callable[[], None]
 
 
-class _Caller(NamedTuple):
-    """The permissions and the meter that the inline calls of one connection share. They apply to calls with
-    the same metadata, while the routes have this version, and before a time."""
+class _CachedPermissions(NamedTuple):
+    """The permissions and quota meter that the inline calls on one connection share.
+
+    They are valid for calls with the same `metadata`, while the route table has this `version`, and
+    `until` a time.
+    """
 
     template: PublishCall[None]
     metadata: object
@@ -110,8 +113,8 @@ class _Caller(NamedTuple):
     until: float
 
 
-class _ClientInbox:
-    """Gives a call what arrives on the ack inbox that its client has chosen."""
+class _AckInboxSubscriber:
+    """A NATS subscriber that passes acks from a client-chosen inbox to the client's publish call."""
 
     def __init__(self, call: PublishCall[Any]) -> None:
         self.sink = CollectingSink(self)
@@ -124,7 +127,7 @@ class _ClientInbox:
 
 
 class PublishServicer(api_grpc.APIServicer):
-    """The base class of `ApiServicer`."""
+    """The publish RPCs of `proto.API`, as the base class of `ApiServicer`."""
 
     def __init__(self, parts: Parts) -> None:
         partitions = parts[Partitions]
@@ -135,8 +138,10 @@ class PublishServicer(api_grpc.APIServicer):
         self._pausing = partitions.pausing
         self._authorizer = parts[Access].authorizer
         self._quotas = parts[Quotas]
-        self._inboxes = AckInboxes(self._namespace, self._state, self._publisher.routes, self._authorizer)
-        self._inline_callers: WeakKeyDictionary[object, _Caller] = WeakKeyDictionary()  # by connection
+        self._inboxes = AckInboxValidator(
+            self._namespace, self._state, self._publisher.routes, self._authorizer
+        )
+        self._inline_callers = WeakKeyDictionary[object, _CachedPermissions]()  # by connection
         self._stopping = False
         self._waiting: set[trio.CancelScope] = set()  # see `_until_stop`
         self._publishing = 0  # open PublishAsync calls
@@ -145,7 +150,7 @@ class PublishServicer(api_grpc.APIServicer):
     # -- the pipeline ----------------------------------------------------------------------------------
 
     def _open(self, owner: Owner, context: CallContext, *, unary: bool) -> PublishCall[Owner]:
-        """Open a call that publishes to streams, with the steps for authorization and quotas."""
+        """Open a pipeline call that publishes to streams, with authorization and quotas attached."""
         call = self._publisher.open(owner, unary=unary)
         if self._authorizer is not None:
             call.permit = self._authorizer.permit(context)
@@ -155,15 +160,15 @@ class PublishServicer(api_grpc.APIServicer):
 
     async def _feed(
         self,
-        call: PublishCall[_Wakeups],
+        call: PublishCall[_PublishCallSignals],
         frames: memoryview,
         wait: Callable[[Obstacle], Awaitable[str | None]],
     ) -> None:
         """Publish a batch of requests.
 
-        `wait` deals with the obstacles whose handling depends on the RPC. It returns the error for the
-        request if its partition will not become ready. Raises ValueError for anything but PublishRequests,
-        and _StoppingError.
+        `wait` handles the obstacles whose treatment depends on the RPC, and returns an error message for the
+        request if its partition will not become ready. Raises ValueError if the frames are not
+        PublishRequests, and _ServerStoppingError at shutdown.
         """
         assert call.owner is not None
         failure = None
@@ -171,7 +176,7 @@ class PublishServicer(api_grpc.APIServicer):
             try:
                 frames = frames[await self._publisher.feed(call, frames, failure) :]
             finally:
-                call.owner.answers.set()  # refused requests have answers too
+                call.owner.answers.set()  # refused requests have responses too
             failure = None
             if call.obstacle is Obstacle.NO_OBSTACLE:
                 continue
@@ -188,9 +193,9 @@ class PublishServicer(api_grpc.APIServicer):
 
     @contextmanager
     def _until_stop(self) -> Iterator[None]:
-        """Let a call wait. Raises _StoppingError if the server stops before the block ends."""
+        """Run a block that waits, and interrupt it with _ServerStoppingError when the server shuts down."""
         if self._stopping:
-            raise _StoppingError
+            raise _ServerStoppingError
         with trio.CancelScope() as scope:
             self._waiting.add(scope)
             try:
@@ -198,11 +203,10 @@ class PublishServicer(api_grpc.APIServicer):
             finally:
                 self._waiting.discard(scope)
         if scope.cancelled_caught:
-            raise _StoppingError
+            raise _ServerStoppingError
 
     async def finish_publishing(self) -> None:
-        """Accept no more messages from PublishAsync calls before the server stops. Returns when all accepted
-        messages have their acks and the calls have ended."""
+        """Stop accepting messages on PublishAsync calls, and wait for those calls to finish."""
         self._stopping = True
         for scope in self._waiting:
             scope.cancel()
@@ -212,8 +216,8 @@ class PublishServicer(api_grpc.APIServicer):
     # -- unary calls -----------------------------------------------------------------------------------
 
     def _begin_publish(self, request: bytes, rpc: InlineCall) -> bool:
-        """Serve a `Publish` without a task, if it has to wait for nothing but its ack."""
-        owner = _InlineOwner()
+        """Serve a `Publish` inline if it needs to wait only for its ack. Returns False if it needs a task."""
+        owner = _InlinePublishCallback()
         call = self._open_inline(owner, rpc)
         if call is None:
             return False
@@ -231,8 +235,7 @@ class PublishServicer(api_grpc.APIServicer):
         return True
 
     def _open_inline(self, owner: Owner, rpc: InlineCall) -> PublishCall[Owner] | None:
-        """Do as `_open` does. Returns None for an unknown client, which the guard has to identify or
-        refuse."""
+        """Open a pipeline call, or return None if the guard must first identify the client."""
         authorizer, version = self._authorizer, self._publisher.routes.version
         if authorizer is None and self._quotas.publishing is None:
             return self._publisher.open(owner, unary=True)
@@ -249,7 +252,7 @@ class PublishServicer(api_grpc.APIServicer):
             template = self._open(None, context, unary=True)
             self._publisher.router.close(template)
             until = math.inf if authorizer is None else authorizer.reusable_until()
-            caller = self._inline_callers[rpc.connection] = _Caller(
+            caller = self._inline_callers[rpc.connection] = _CachedPermissions(
                 template, context.metadata, version, until
             )
         call = self._publisher.open(owner, unary=True)
@@ -267,7 +270,7 @@ class PublishServicer(api_grpc.APIServicer):
 
     @inline(_begin_publish)
     async def Publish(self, input_message: api_pb2.PublishRequest, request: Request) -> Frames:
-        call = self._open(_Wakeups(), request.context, unary=True)
+        call = self._open(_PublishCallSignals(), request.context, unary=True)
         return await self._publish_one(call, input_message, request)
 
     async def PublishToSubject(
@@ -294,19 +297,21 @@ class PublishServicer(api_grpc.APIServicer):
             correlationId=input_message.correlationId,
             ackPolicy=input_message.ackPolicy,
         )
-        call = self._publisher.open(_Wakeups(), unary=True)
+        call = self._publisher.open(_PublishCallSignals(), unary=True)
         # The response has the same encoding as that of `Publish`.
         return await self._publish_one(call, message, request, subject)
 
     async def _publish_one(
         self,
-        call: PublishCall[_Wakeups],
+        call: PublishCall[_PublishCallSignals],
         message: api_pb2.PublishRequest,
         request: Request,
         subject: str = "",
     ) -> Frames:
-        """Publish the message of a unary call, to `subject` if it is given, and close `call`. Waits for the
-        ack if the message requests one and the caller has set a deadline."""
+        """Publish the message of a unary call, to `subject` if one is given, and close `call`.
+
+        Waits for the ack if the message requests one and the client has set a deadline.
+        """
         wakeups = call.owner
         assert wakeups is not None
         call.silent = not request.context.has_deadline
@@ -318,7 +323,7 @@ class PublishServicer(api_grpc.APIServicer):
             request.rest_not_run = True
             try:
                 await self._feed(call, memoryview(message_frame(message.SerializeToString())), wait)
-            except _StoppingError:
+            except _ServerStoppingError:
                 raise rpc_error(StatusCode.UNAVAILABLE, "the server is shutting down") from None
             request.rest_not_run = not call.published
             if subject:
@@ -350,7 +355,7 @@ class PublishServicer(api_grpc.APIServicer):
             if not call.silent and message.ackPolicy != api_pb2.NONE:
                 connection = self._publisher.connection
                 try:
-                    sid = await connection.subscribe(message.ackInbox, _ClientInbox(call).sink)
+                    sid = await connection.subscribe(message.ackInbox, _AckInboxSubscriber(call).sink)
                 except NatsPermissionError as error:
                     raise rpc_error(StatusCode.UNKNOWN, str(error)) from error
                 cleanup.callback(connection.unsubscribe, sid)
@@ -359,12 +364,13 @@ class PublishServicer(api_grpc.APIServicer):
     def _failure(self, answer: bytes, stream: str) -> RpcFailedError:
         """Convert an error response of the pipeline to the status of a unary call.
 
-        Only a status may name the stream. Released clients would misread some names in `PublishAsync`.
+        The stream name is added only here, because released clients would misinterpret some names in the
+        errors of `PublishAsync`.
         """
         error = api_pb2.PublishResponse.FromString(answer[PREFIX_SIZE:]).asyncError
         status, text = _STATUS_OF_ERROR.get(error.code, StatusCode.UNKNOWN), error.message
-        if text == ACKS_LOST:
-            status = StatusCode.DEADLINE_EXCEEDED  # clients know how to deal with an ack that is late
+        if text == ACKS_LOST:  # its reason, OUTCOME_UNKNOWN, is shared by errors that keep the status UNKNOWN
+            status = StatusCode.DEADLINE_EXCEEDED  # clients already handle acks that time out
         elif error.code == _Error.NOT_FOUND:
             if not stream:
                 return rpc_error(StatusCode.INVALID_ARGUMENT, "a publish needs the name of a stream")
@@ -380,7 +386,7 @@ class PublishServicer(api_grpc.APIServicer):
 
     @raw_requests
     async def PublishAsync(self, input_messages: AsyncIterator[Frames], request: Request) -> None:
-        wakeups = _Wakeups()
+        wakeups = _PublishCallSignals()
         call = self._open(wakeups, request.context, unary=False)
         closing = trio.Event()
         self._publishing += 1
@@ -388,7 +394,7 @@ class PublishServicer(api_grpc.APIServicer):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_send_answers, call, wakeups, request, closing)
                 complete = await self._take_requests(call, wakeups, input_messages, request)
-                timeout = STOPPING_ACKS_SECONDS if self._stopping else ACK_TIMEOUT_SECONDS
+                timeout = SHUTDOWN_ACK_TIMEOUT if self._stopping else ACK_TIMEOUT
                 with trio.move_on_after(timeout):
                     await _wait_until(call, wakeups, lambda: not call.outstanding)
                 if self._stopping:
@@ -408,13 +414,19 @@ class PublishServicer(api_grpc.APIServicer):
             )
 
     async def _take_requests(
-        self, call: PublishCall[_Wakeups], wakeups: _Wakeups, batches: AsyncIterator[Frames], request: Request
+        self,
+        call: PublishCall[_PublishCallSignals],
+        wakeups: _PublishCallSignals,
+        batches: AsyncIterator[Frames],
+        request: Request,
     ) -> bool:
-        """Publish requests until the client has sent the last one, or the server stops. Returns whether the
-        call still expects an ack for every message that has none."""
+        """Publish requests until the client has sent its last one or the server shuts down.
+
+        Returns False if the call has given up waiting for some acks.
+        """
         complete = True
         wait = partial(self._wait_async, call, PacedCall(request))
-        request.inlet.intake = call  # the reader of the socket publishes while this task waits for requests
+        request.inlet.intake = call  # the socket reader publishes inline while this task is idle
         try:
             while True:
                 with self._until_stop():
@@ -423,12 +435,12 @@ class PublishServicer(api_grpc.APIServicer):
                     break
                 await self._feed(call, memoryview(frames.data), wait)
                 await _wait_until(call, wakeups, lambda: call.answers_size <= MAX_ANSWERS)
-                with trio.move_on_after(ACK_TIMEOUT_SECONDS) as timeout:
+                with trio.move_on_after(ACK_TIMEOUT) as timeout:
                     await _wait_until(call, wakeups, lambda: call.outstanding <= MAX_OUTSTANDING)
                 if timeout.cancelled_caught:
                     call.forget_outstanding()  # acks are not guaranteed
                     complete = False
-        except _StoppingError:
+        except _ServerStoppingError:
             pass  # the client sends the rest to another server
         except ValueError as error:
             raise rpc_error(StatusCode.INTERNAL, f"the call is broken: {error}") from error
@@ -451,8 +463,10 @@ class PublishServicer(api_grpc.APIServicer):
         return None
 
 
-async def _wait_until(call: PublishCall[Any], wakeups: _Wakeups, condition: Callable[[], bool]) -> None:
-    """Wait for a condition that depends on answers arriving or being sent."""
+async def _wait_until(
+    call: PublishCall[Any], wakeups: _PublishCallSignals, condition: Callable[[], bool]
+) -> None:
+    """Wait for a condition that changes when responses arrive or are sent."""
     try:
         while not condition():
             call.awaited = True
@@ -462,9 +476,9 @@ async def _wait_until(call: PublishCall[Any], wakeups: _Wakeups, condition: Call
 
 
 async def _send_answers(
-    call: PublishCall[Any], wakeups: _Wakeups, request: Request, closing: trio.Event
+    call: PublishCall[Any], wakeups: _PublishCallSignals, request: Request, closing: trio.Event
 ) -> None:
-    """Send the available answers, until the call is closing and none are left."""
+    """Send responses as they become available, until the call is closing and none are left."""
     while True:
         if answers := call.take_answers():
             await request.send(Frames(answers))
@@ -478,7 +492,7 @@ async def _send_answers(
 
 
 def _missing_ack_reason(call: PublishCall[Any]) -> str:
-    """Return why there is no ack. Empty if that is unknown."""
+    """Explain why a call has received no ack, or return "" if the cause is unknown."""
     if not call.acks_of_others:
         return ""
     return f"the stream has not answered; only stream {shown(call.other)} has, which records the same subject"

@@ -1,6 +1,7 @@
 """The servicer of `liftbridge.queue.Queue`: checks requests, and passes them to `broker/queues`.
 
-The requests of a `Work` call are handled in the turn that has read them, while the task of the call sleeps.
+The requests of a `Work` call are handled inline, in the read cycle that received them, without waking
+the call's task.
 
 Tests: tests/system/server/test_server_queues.py.
 """
@@ -17,8 +18,8 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.authz import Authorizer
 from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
 from liftbridge.broker.queues.admin import QueueAdmin
-from liftbridge.broker.queues.calls import Sender
-from liftbridge.broker.queues.queues import Queues
+from liftbridge.broker.queues.calls import WorkResponseSender
+from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.quotas.part import Quotas
 from liftbridge.core.metadata.validation import shown
@@ -30,21 +31,21 @@ from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 MAX_GROUP_BYTES = 255
 MAX_WORKER_BYTES = 128
 MAX_CREDIT = 10_000
-# Of each list in a request, and of the lost jobs that a worker has not read.
+# The limit for each list of jobs in a request. Twice as many lost jobs may wait for a worker to read them.
 MAX_OFFSETS = 50_000
 MIN_LEASE_MS, MAX_LEASE_MS = 1000, 3_600_000
 MAX_DELIVER = 1_000_000
 MAX_AFTER_MS = 10 * 366 * 86_400_000
-FIRST_REQUEST_SECONDS = 60.0
+FIRST_REQUEST_TIMEOUT = 60.0
 
 _invalid = partial(rpc_error, StatusCode.INVALID_ARGUMENT)
 
 
 class QueueServicer(queue_grpc.QueueServicer):
-    """The service `liftbridge.queue.Queue`."""
+    """The implementation of the gRPC service `liftbridge.queue.Queue`."""
 
     def __init__(
-        self, queues: Queues, authorizer: Authorizer | None, quotas: Quotas, forwarder: Forwarder
+        self, queues: QueueManager, authorizer: Authorizer | None, quotas: Quotas, forwarder: Forwarder
     ) -> None:
         self.forwarder = forwarder
         self._quotas = quotas
@@ -55,21 +56,21 @@ class QueueServicer(queue_grpc.QueueServicer):
     @raw_requests
     async def Work(self, input_messages: AsyncIterator[Frames], request: Request) -> None:
         first = Frames(b"")
-        with trio.move_on_after(FIRST_REQUEST_SECONDS):
+        with trio.move_on_after(FIRST_REQUEST_TIMEOUT):
             first = await anext(input_messages, first)
         requests = _decode(first.data)
         if not requests or not requests[0].HasField("open"):
             raise _invalid("the first request of Work needs `open`")
         self.forwarder.identify(request)
-        over = None
+        on_end = None
         if self._authorizer is not None:
-            over = await self._authorizer.admit_first(request.context, requests[0], request.abort)
+            on_end = await self._authorizer.admit_first(request.context, requests[0], request.abort)
         try:
             local = partial(self._work, requests, input_messages, request)
             await self.forwarder.bidirectional(request, first, input_messages, local)
         finally:
-            if over is not None:
-                over()
+            if on_end is not None:
+                on_end()
 
     async def _work(
         self, first: list[pb.WorkRequest], later: AsyncIterator[Frames], request: Request
@@ -88,7 +89,7 @@ class QueueServicer(queue_grpc.QueueServicer):
             reserve_ms=call.worker.reserve_ms,
             max_deliver=queue.core.state.settings.max_deliver,
         )
-        sender = Sender(call, request, opened, self._quotas.reader(request))
+        sender = WorkResponseSender(call, request, opened, self._quotas.reader(request))
         queue.attach(sender)
         first[0].ClearField("open")
         try:
@@ -156,7 +157,7 @@ class QueueServicer(queue_grpc.QueueServicer):
         return await self.admin.seek(input_message)
 
 
-async def _receive(queue: RunningQueue, sender: Sender, requests: AsyncIterator[Frames]) -> None:
+async def _receive(queue: RunningQueue, sender: WorkResponseSender, requests: AsyncIterator[Frames]) -> None:
     async for frames in requests:
         _take(queue, sender, frames.data)
     if queue.runs and not sender.failed:
@@ -165,8 +166,8 @@ async def _receive(queue: RunningQueue, sender: Sender, requests: AsyncIterator[
         queue.step()
 
 
-def _take(queue: RunningQueue, sender: Sender, data: bytes | bytearray | memoryview) -> int:
-    """Handle whole requests. Returns their size, because all are used."""
+def _take(queue: RunningQueue, sender: WorkResponseSender, data: bytes | bytearray | memoryview) -> int:
+    """Handle a buffer of complete requests, and return the number of bytes consumed, which is all."""
     try:
         _handle(queue, sender, _decode(data))
     except RpcFailedError as error:
@@ -174,7 +175,7 @@ def _take(queue: RunningQueue, sender: Sender, data: bytes | bytearray | memoryv
     return len(data)
 
 
-def _handle(queue: RunningQueue, sender: Sender, requests: list[pb.WorkRequest]) -> None:
+def _handle(queue: RunningQueue, sender: WorkResponseSender, requests: list[pb.WorkRequest]) -> None:
     queue.check()
     call, moment = sender.call, now()
     try:
@@ -213,7 +214,9 @@ def _check_request(request: pb.WorkRequest, last: int) -> None:
         raise _invalid(f"a list of the request has {count} jobs; at most {MAX_OFFSETS} are allowed")
     for failure in request.retry:
         if failure.after_ms > MAX_AFTER_MS:
-            raise _invalid(f"job {failure.offset} is to wait {failure.after_ms} ms, more than ten years")
+            raise _invalid(
+                f"the retry delay of job {failure.offset} is {failure.after_ms} ms, more than ten years"
+            )
 
 
 def _check_worker(request: pb.Open | pb.ExtendRequest) -> None:

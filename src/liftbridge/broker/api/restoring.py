@@ -1,24 +1,24 @@
 """Exports streams for backups, and restores them with their offsets, timestamps, keys and headers.
 
-Messages of a backup must keep their offsets, because consumers have stored them. So they are not published,
-but appended by the leaders at given offsets. Nothing else may be stored meanwhile: the stream is created
-for the restore, and is read-only until the end. From the leader, the messages are replicated, synced and
-committed like all others.
+Restored messages must keep their offsets, because consumers have stored positions that refer to them. They
+are therefore not published, but appended by the leaders at the given offsets, and then replicated, synced and
+committed as usual. To keep other messages out, the stream is created for the restore and stays read-only
+until the end.
 
-A client sends a few messages at a time, and waits until they are committed. It may repeat a request whose
-answer was lost, because messages that the log has are skipped.
+A client sends a few messages at a time and waits until they are committed. It can safely retry a request
+whose response was lost, because messages that are already in the log are skipped.
 
-A client that is killed leaves an unfinished stream, and the next restore replaces it. The metadata tells such
-a stream without a field of its own: all its partitions have been read-only since the very nanosecond of its
-creation. A restore ends when a partition becomes writable, and then the stream is like any other.
+A killed client leaves an unfinished stream, which the next restore replaces. The metadata needs no field to
+mark such a stream: all its partitions have been read-only since the exact nanosecond of its creation. A
+restore ends when a partition becomes writable.
 
-The client chooses the id of a restore, from which the UUID of its stream follows. So a restore that was
-replaced, and still runs, cannot store anything in the stream of its successor.
+The client chooses a restore id, from which the stream's UUID is derived. A restore that was replaced but is
+still running therefore cannot write to the stream of its successor.
 
 Invariants:
-- Messages are restored only in a partition that is read-only, at or behind the end of its log.
-- A stream that got a message before it was read-only is deleted, and created again.
-- Only a stream whose restore was begun with an id is ever replaced.
+- Messages are restored only into a read-only partition, at or after the end of its log.
+- A stream that received a message before it became read-only is deleted and recreated.
+- A stream is replaced only if its restore was started with an id.
 
 Tests: tests/system/clustering/test_restoring.py.
 """
@@ -33,15 +33,15 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.api.partition_offsets import Describe
+from liftbridge.broker.api.stream_admin import resume
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
 from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.internal_streams.cursors import SWITCH_ON
+from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.partitions.subscriptions import led_elsewhere
 from liftbridge.broker.parts import Parts
 from liftbridge.broker.stream_state.description import (
@@ -72,18 +72,17 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, inv
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # How long the creation of a stream waits for the leaders.
-LEADERS_SECONDS = 10.0
-# How often a stream is created again because a message has slipped in.
-ATTEMPTS = 5
+LEADER_TIMEOUT = 10.0
+# How many times a restore creates its stream, if messages arrive before the stream is read-only.
+CREATE_ATTEMPTS = 5
 
 _logger = logging.getLogger(__name__)
 
 
-class Restoring:
-    """Answers `ExportStream` and the calls of a restore."""
+class RestoreHandler:
+    """The handler of `ExportStream` and of the restore RPCs. `describe` returns the offsets of partitions."""
 
     def __init__(self, parts: Parts, stores: StateStores, describe: Describe) -> None:
-        """`describe` returns the offsets of partitions, whichever server leads them."""
         self._config = parts.config
         self._controller = parts[Metadata].controller
         self._upgrade = parts[Metadata].upgrade
@@ -92,13 +91,12 @@ class Restoring:
         self._pausing = parts[Partitions].pausing
         self._stores = stores
         self._describe = describe
-        self._turn = trio.Lock()
+        self._append_lock = trio.Lock()
 
     # -- exporting ---------------------------------------------------------------------------------------
 
     async def export(self, request: cluster_pb2.ExportStreamRequest) -> cluster_pb2.ExportStreamResponse:
-        """Return the description of a stream, and a page of its state. Raises MetadataError,
-        RpcFailedError."""
+        """Return a stream's description and a page of its state. Raises MetadataError, RpcFailedError."""
         if request.stream in RESERVED_NAMES:
             text = "belongs to the servers; backups of other streams have their cursors"
             raise invalid(f"stream {request.stream!r} {text}")
@@ -151,7 +149,7 @@ class Restoring:
             raise MetadataError(
                 MetadataCode.FAILED_PRECONDITION,
                 f"stream {request.stream!r} has positions of consumers, and cursors are off in this cluster; "
-                f"{SWITCH_ON}, or give --without-positions",
+                f"{ENABLE_CURSORS_ADVICE}, or give --without-positions",
             )
         response = cluster_pb2.PlanRestoreResponse(
             definition=definition.SerializeToString(),
@@ -186,7 +184,7 @@ class Restoring:
         try:
             request = api_pb2.CreateStreamRequest.FromString(definition)
         except DecodeError as error:
-            raise invalid(f"the definition of the stream is no CreateStreamRequest: {error}") from error
+            raise invalid(f"the definition of the stream is not a CreateStreamRequest: {error}") from error
         self._check(request)
         ids = stream_ids(restore_id)
         await self._controller.refresh()
@@ -210,7 +208,7 @@ class Restoring:
                 stream_id=stream_id,
                 is_copy=True,
             )
-            if await self._is_closed_empty(stream, replaceable=bool(restore_id)):
+            if await self._close_while_empty(stream, replaceable=bool(restore_id)):
                 return request.name, replicas
             await self._delete(stream)
         raise MetadataError(
@@ -219,15 +217,15 @@ class Restoring:
             "offsets of the backup; stop their publishers for a moment",
         )
 
-    async def _is_closed_empty(self, stream: Stream, *, replaceable: bool) -> bool:
-        """Make a new stream read-only. Returns whether it was early enough."""
+    async def _close_while_empty(self, stream: Stream, *, replaceable: bool) -> bool:
+        """Make a new stream read-only and return whether it is still empty. Delete it on errors."""
         try:
             if replaceable:
                 closing = SetStreamReadonly(stream.name, stream.stream_id, (), True, stream.creation_ns)
                 await self._controller.change(lambda state: closing)
             else:
                 await self._pausing.set_readonly(stream.name, (), readonly=True)
-            with trio.move_on_after(LEADERS_SECONDS):
+            with trio.move_on_after(LEADER_TIMEOUT):
                 await self._readiness.wait(self._controller.state.stream(stream.name))
             found = await self._describe(cluster_pb2.DescribeStreamsRequest(streams=[stream.name]))
             ends = [offset for each in found.streams for offset in each.next]
@@ -237,7 +235,7 @@ class Restoring:
                 raise MetadataError(MetadataCode.INTERNAL, text)  # noqa: TRY301
             return not any(ends)
         except BaseException:
-            with trio.CancelScope(shield=True), trio.move_on_after(LEADERS_SECONDS):
+            with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT):
                 await self._delete(stream)
             raise
 
@@ -247,7 +245,7 @@ class Restoring:
             await self._controller.delete_stream(stream.name)
 
     async def store(self, request: cluster_pb2.RestoreMessagesRequest) -> int:
-        """Store messages at their offsets. Returns the next offset when they are committed.
+        """Store messages at their offsets, wait until they are committed, and return the next offset.
 
         Raises RpcFailedError and MetadataError.
         """
@@ -256,7 +254,7 @@ class Restoring:
         if request.restore_id:
             _check_restore(partition.stream, request.restore_id, request.created)
         data = partition.data
-        async with self._turn:
+        async with self._append_lock:
             leading = partition.leading
             if leading is None:
                 raise _not_leading(partition)
@@ -269,7 +267,7 @@ class Restoring:
                     await leading.begin_at(first)
                 except (OSError, LogError) as error:
                     raise _not_stored(partition, error) from error
-                # The followers begin there, too, before they get messages.
+                # Wait until the followers have moved their log start too, before sending messages.
                 await leading.wait_committed()
                 if leading.ended:
                     raise _not_leading(partition)
@@ -283,7 +281,7 @@ class Restoring:
         return data.log.next_offset
 
     async def store_state(self, request: cluster_pb2.RestoreStateRequest) -> None:
-        """Store state in a stream whose restore has not ended. Raises RpcFailedError and MetadataError."""
+        """Store consumer state and erasures during a restore. Raises RpcFailedError and MetadataError."""
         await self._controller.refresh()
         stream = self._controller.state.stream(request.stream)
         _check_restore(stream, request.restore_id, request.created)
@@ -301,7 +299,7 @@ class Restoring:
             raise invalid(f"the state cannot be decoded: {error}") from error
 
     async def _leading(self, name: str, number: int) -> Partition:
-        """Return a partition that this server leads. It may have been paused, because it gets no messages."""
+        """Return a partition that this server leads, resuming it if it was paused for being idle."""
         if name in RESERVED_NAMES:
             raise invalid(f"stream {name!r} belongs to the servers, and cannot be restored")
         stream = self._controller.state.stream(name)
@@ -309,10 +307,7 @@ class Restoring:
         if not 0 <= number < len(stream.partitions):
             raise no_such_partition(stream, number)
         if stream.partitions[number].paused:
-            try:
-                await self._pausing.resumed(name, number)
-            except NoRoomError as error:
-                raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
+            await resume(self._pausing, name, number)
         partition = self._streams.partition(name, number)
         if partition is None or partition.state is not State.LEADING:
             leader = self._controller.state.partition(name, number).leader
@@ -321,16 +316,19 @@ class Restoring:
 
 
 def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
-    """The UUIDs that the stream of a restore may have, one for each attempt. Raises MetadataError."""
+    """Return the UUIDs that the stream of a restore may have, one per attempt. Raises MetadataError."""
     if not restore_id:
-        return [uuid.uuid4() for _ in range(ATTEMPTS)]
+        return [uuid.uuid4() for _ in range(CREATE_ATTEMPTS)]
     if len(restore_id) != 16:
         raise invalid(f"the id of a restore has 16 bytes, not {len(restore_id)}")
-    return [uuid.uuid5(uuid.UUID(bytes=restore_id), str(attempt)) for attempt in range(ATTEMPTS)]
+    return [uuid.uuid5(uuid.UUID(bytes=restore_id), str(attempt)) for attempt in range(CREATE_ATTEMPTS)]
 
 
 def _check_restore(stream: Stream, restore_id: bytes, created: int) -> None:
-    """Check that a restore has created this stream. Older servers give it a random UUID."""
+    """Raise ABORTED unless this restore created the stream.
+
+    Older servers assign a random UUID, in which case the creation time identifies the stream.
+    """
     is_random = stream.stream_id.version == 4
     if stream.stream_id not in stream_ids(restore_id) and not (is_random and stream.creation_ns == created):
         text = f"another restore of stream {shown(stream.name)} has begun, and this one cannot go on"
@@ -341,11 +339,11 @@ def _messages_of(encoded: Iterable[bytes]) -> list[api_pb2.Message]:
     try:
         messages = [api_pb2.Message.FromString(each) for each in encoded]
     except DecodeError as error:
-        raise invalid(f"what is to be restored is no message: {error}") from error
+        raise invalid(f"a message to restore cannot be decoded: {error}") from error
     last = -1
     for message in messages:
         if message.offset <= last:
-            raise invalid(f"offset {message.offset} comes behind offset {last}; offsets must ascend")
+            raise invalid(f"offset {message.offset} comes after offset {last}; offsets must ascend")
         last = message.offset
     return messages
 
@@ -355,4 +353,4 @@ def _not_stored(partition: Partition, error: Exception) -> RpcFailedError:
 
 
 def _not_leading(partition: Partition) -> RpcFailedError:
-    return not_leader(partition.model.leader, f"{partition} has got another one")
+    return not_leader(partition.model.leader, f"{partition} has a new leader")

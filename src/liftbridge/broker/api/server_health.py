@@ -1,12 +1,12 @@
 """Collects the problems of all servers and partitions, so that any server can report them.
 
-Every server knows from the metadata who leads and which replicas are in sync. Only the leader itself knows
-why it cannot store messages and which offsets it has, and only a server itself knows which others it cannot
-reach. These servers are asked over the control links. Servers of the first version do not support these
-requests, so their state stays unknown.
+Every server knows the leaders and ISRs from the metadata. But only a leader knows its offsets and why
+it cannot store messages, and only a server itself knows which peers it cannot reach, so this
+information is requested over the control links. Servers of version 0.1 do not support these requests,
+and their state stays unknown.
 
-Invariant: an answer lists at most `MAX_LISTED` problems of partitions, the worst first. The number of failing
-partitions is correct in any case.
+Invariant: a response lists at most `MAX_LISTED` partition problems, the worst first. The count of failing
+partitions is exact regardless.
 
 Tests: tests/cli/test_cli_health.py.
 """
@@ -34,27 +34,26 @@ from liftbridge.proto import cluster_pb2
 
 HEALTH = "server.health"
 DESCRIBE = "streams.describe"
-# The cause of a problem: a server does not answer.
+# The cause that is reported for a server that does not respond.
 SILENT = "silent"
-# The maximum number of partitions in an answer.
+# The maximum number of partition problems in a response.
 MAX_LISTED = 1000
-# How long other servers may take to answer.
-ANSWER_SECONDS = 2.0
+# How long other servers may take to respond.
+RESPONSE_TIMEOUT = 2.0
 
-# Problems that follow from the metadata, which the asking server has too.
+# Problems that the requesting server can derive from its own copy of the metadata.
 _OF_METADATA = (Cause.NO_LEADER, Cause.TOO_FEW_IN_SYNC)
 
 
 def write_problem(entry: cluster_pb2.Problem, problem: Problem) -> None:
-    """Copy a problem to a message."""
     entry.cause = problem.cause.value
     entry.reason, entry.advice = problem.reason, problem.advice
     entry.stores, entry.reads = problem.stores, problem.reads
     entry.since = problem.since_ns
 
 
-class ServerHealth:
-    """Reports the problems of this server and collects those of others."""
+class HealthCollector:
+    """The collector of problems and partition descriptions from this server and all others."""
 
     def __init__(self, parts: Parts) -> None:
         cluster = parts[Metadata].cluster
@@ -68,11 +67,10 @@ class ServerHealth:
     # -- this server
 
     async def answer_health(self, payload: bytes) -> bytes:
-        """Answer another server that asks for the problems of this one."""
+        """Report the problems of this server to another one."""
         return (await self.own_health()).SerializeToString()
 
     async def own_health(self) -> cluster_pb2.BrokerHealth:
-        """Return the problems of this server and its partitions."""
         health = cluster_pb2.BrokerHealth(version=__version__, notices=self._access.notices())
         health.quotas.extend(self._parts[Quotas].reached())
         progress = self._scrubber.progress
@@ -107,8 +105,7 @@ class ServerHealth:
         entry.problem.broker = self._broker
 
     async def answer_describe(self, payload: bytes) -> bytes:
-        """Answer another server that asks for the partitions with their leader here. Raises OperationError
-        for an invalid request."""
+        """Describe the locally led partitions to another server. Raises OperationError for a bad request."""
         request = decode_message(cluster_pb2.DescribeStreamsRequest, payload, "a question about streams")
         return (await self._describe_own(request)).SerializeToString()
 
@@ -127,7 +124,7 @@ class ServerHealth:
                     continue
                 if not entry.partitions:
                     entry.settings.CopyFrom(settings_in_effect(stream, partition.settings))
-                # To read the oldest message of each partition of a server would take too long.
+                # Reading the oldest message of every partition on a server would take too long.
                 await add_partition(entry, partition, reads=bool(request.streams))
                 if (problem := partition.problem) is not None and len(response.problems) < MAX_LISTED:
                     self._add_problem(response.problems.add(), name, model.id, problem)
@@ -138,7 +135,7 @@ class ServerHealth:
     # -- all servers
 
     async def of_all(self) -> tuple[dict[str, cluster_pb2.BrokerHealth], dict[str, str]]:
-        """Return the problems of all servers by id, and the reasons why servers have not answered."""
+        """Return the health reports by server id, and the reason for each server that did not respond."""
         answers, silent = await self.ask_others(HEALTH, b"")
         found = {broker: cluster_pb2.BrokerHealth.FromString(each) for broker, each in answers.items()}
         found[self._broker] = await self.own_health()
@@ -169,13 +166,16 @@ class ServerHealth:
     async def ask_others(
         self, kind: str, payload: bytes, among: Container[str] | None = None
     ) -> tuple[dict[str, bytes], dict[str, str]]:
-        """Return the answers of other servers that are alive, and the reasons why some have not answered. A
-        server whose version does not know the request is in neither."""
+        """Send a request to the other live servers, or only to those in `among`.
+
+        Returns the responses, and the reason for each server that did not respond. A server whose version
+        does not support the request appears in neither.
+        """
         answers: dict[str, bytes] = {}
         silent: dict[str, str] = {}
 
         async def ask(broker: str) -> None:
-            with trio.move_on_after(ANSWER_SECONDS):
+            with trio.move_on_after(RESPONSE_TIMEOUT):
                 try:
                     answers[broker] = await self._ask(broker, kind, payload)
                 except UnreachableError:
@@ -185,7 +185,7 @@ class ServerHealth:
                 except LostError as error:
                     silent[broker] = str(error)
                 return
-            silent[broker] = f"no answer within {ANSWER_SECONDS:g} seconds"
+            silent[broker] = f"no answer within {RESPONSE_TIMEOUT:g} seconds"
 
         async with trio.open_nursery() as nursery:
             for each in self._state.brokers.values():

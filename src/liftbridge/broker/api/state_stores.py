@@ -1,4 +1,4 @@
-"""Gives `liftbridge.backup` access to the places where this cluster keeps the state of streams.
+"""Gives `broker/stream_state` access to the cursors, queues and erasures of this cluster.
 
 Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from liftbridge.broker.api.erasing import Erasing
-from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing
-from liftbridge.broker.internal_streams.cursors import Cursors
-from liftbridge.broker.internal_streams.missing_cursors import MissingCursors
+from liftbridge.broker.api.erasing import EraseHandler
+from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, CursorListing
+from liftbridge.broker.internal_streams.cursors import CursorStore
+from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.queues.store import QueueStore
 from liftbridge.broker.stream_state.kinds import UnreadableStateError
 from liftbridge.core.metadata.features import QUEUES_LEVEL
@@ -24,17 +24,17 @@ from liftbridge.proto import internal_pb2, queue_state_pb2
 LIST_TIMEOUT = 4.0
 
 
-class ClusterStores:
-    """The `StateStores` of `broker/stream_state/kinds.py`."""
+class ClusterStateStores:
+    """The server's implementation of the `StateStores` protocol in `broker/stream_state/kinds.py`."""
 
     def __init__(
         self,
         metadata: ClusterState,
-        cursors: Cursors,
+        cursors: CursorStore,
         listing: CursorListing,
-        missing_cursors: MissingCursors,
+        missing_cursors: CursorInitializer,
         queues: QueueStore,
-        erasing: Erasing,
+        erasing: EraseHandler,
     ) -> None:
         self.metadata = metadata
         self._cursors = cursors
@@ -44,7 +44,7 @@ class ClusterStores:
         self.erase = erasing.copy_erasures
 
     async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
-        query = internal_pb2.CursorQuery(partition=partition, stream=stream, after=after, most=PAGE)
+        query = internal_pb2.CursorQuery(partition=partition, stream=stream, after=after, most=PAGE_SIZE)
         return await self._listing.page(query)
 
     async def put_cursors(self, stream: Stream, cursor_id: str, offsets: Mapping[int, int]) -> None:

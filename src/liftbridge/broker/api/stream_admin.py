@@ -1,11 +1,11 @@
-"""Changes existing streams for operators: their settings and subjects, and where their messages begin.
+"""Edits the settings and subjects of streams, and purges their oldest messages.
 
-An operator can ask any broker. To purge a stream, that broker first asks the leaders of its partitions up to
-which offset messages may go. Then one operation names these offsets, and every replica applies it, also one
-that was down.
+An operator can call any server. To purge a stream, that server first asks the partition leaders up to which
+offset messages can be removed. It then commits one metadata operation with these offsets, which every replica
+applies, including replicas that were down at the time.
 
 Invariants:
-- A purge removes only messages that were committed when it was asked for.
+- A purge removes only messages that were committed when it was requested.
 - Either all partitions of a request are purged or none.
 
 Tests: tests/system/server/test_server_stream_changes.py.
@@ -27,7 +27,7 @@ from liftbridge.broker.config.partition_settings import partition_settings, stor
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import State
-from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.partitions.pausing import NoRoomError, PauseManager
 from liftbridge.broker.partitions.readiness import READY
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.parts import Parts
@@ -46,11 +46,11 @@ from liftbridge.util.quantities import INT64_MAX
 
 PLAN_PURGE = "streams.plan_purge"
 # How long a call waits for the leaders of the partitions.
-LEADERS_SECONDS = 5.0
-# The pause before leaders are asked again that were not ready.
-AGAIN_SECONDS = 0.1
+LEADER_TIMEOUT = 5.0
+# The delay before retrying leaders that were not ready.
+RETRY_DELAY = 0.1
 # How long a call waits until other servers have applied the change.
-APPLIED_SECONDS = 2.0
+APPLY_TIMEOUT = 2.0
 
 logger = logging.getLogger("liftbridge")
 
@@ -64,16 +64,19 @@ def warn_about_overlap(streams: Streams, stream: Stream) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Limits:
-    """What is to be removed: messages below an offset of each partition, or older than a time."""
+class _PurgeLimits:
+    """The exclusive upper bound of a purge in each partition: an offset or, with `by_time`, a timestamp."""
 
     by_partition: Mapping[int, int]
     by_time: bool
 
 
 class StreamAdmin:
-    """Changes streams. All methods raise MetadataError with the reason of a refusal. Its code is INTERNAL
-    when there is no controller."""
+    """The handler of `EditStream` and `PurgeStream`.
+
+    All methods raise MetadataError if they refuse a request, with the code INTERNAL if there
+    is no controller.
+    """
 
     def __init__(self, parts: Parts) -> None:
         self._config = parts.config
@@ -84,8 +87,10 @@ class StreamAdmin:
         self._readiness = parts[Partitions].readiness
 
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
-        """Change settings and subjects of a stream. Returns those that are in effect on this server
-        afterwards. The leaders have subscribed to new subjects then."""
+        """Change the settings and subjects of a stream, and return those now in effect on this server.
+
+        Waits for the leaders to subscribe to any new subjects.
+        """
         added, removed = tuple(request.add_subjects), tuple(request.remove_subjects)
         settings, reset = requested_settings(request.settings), requested_resets(request.reset)
         defaults = stored_defaults(self._config.streams).given()
@@ -107,7 +112,7 @@ class StreamAdmin:
         if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
         if added or removed or settings.nats_zero_suffix is not None:
-            with trio.move_on_after(LEADERS_SECONDS):
+            with trio.move_on_after(LEADER_TIMEOUT):
                 await self._readiness.wait(stream)
         else:
             await self._wait_applied(stream)
@@ -137,7 +142,7 @@ class StreamAdmin:
             raise MetadataError(
                 MetadataCode.FAILED_PRECONDITION,
                 f"stream {stream.name!r} was not changed: nats-plain needs NATS subscriptions on all its "
-                f"leaders, and no confirmation came from {', '.join(leaders)} within {LEADERS_SECONDS:g} "
+                f"leaders, and no confirmation came from {', '.join(leaders)} within {LEADER_TIMEOUT:g} "
                 "seconds; check with `liftbridge cluster status` that these servers are running and can "
                 "reach NATS, then repeat the edit",
             )
@@ -165,27 +170,27 @@ class StreamAdmin:
                 await self._ask(leader, READY, request.SerializeToString())
                 confirmed.add(leader)
 
-        with trio.move_on_after(LEADERS_SECONDS):
+        with trio.move_on_after(LEADER_TIMEOUT):
             while pending := unconfirmed():
                 async with trio.open_nursery() as nursery:
                     for leader, partitions in pending.items():
                         nursery.start_soon(ask, leader, partitions)
                 if unconfirmed():
-                    await trio.sleep(AGAIN_SECONDS)
+                    await trio.sleep(RETRY_DELAY)
         return sorted(unconfirmed())
 
     async def _wait_applied(self, stream: Stream) -> None:
-        with trio.move_on_after(APPLIED_SECONDS):
+        with trio.move_on_after(APPLY_TIMEOUT):
             await self._readiness.wait(stream, [])
 
     async def purge(self, request: cluster_pb2.PurgeStreamRequest) -> Sequence[cluster_pb2.PurgedPartition]:
-        """Remove the first messages of partitions. Returns what is left of them, or would be left."""
+        """Remove the oldest messages of partitions, and return the result for each partition."""
         check_purge_stream(request.stream)
         await self._controller.refresh()
         state = self._controller.state
         stream = state.stream(request.stream)
         limits = _limits_of(request, chosen_partitions(stream, request.partitions))
-        # If a server of the cluster is too old, this tells so before anybody is asked.
+        # Fail before sending any request if a server of the cluster is too old.
         state.check(PurgeStream(stream.name, stream.stream_id, ()))
         positions = await self._plan(stream, limits)
         for position in positions:
@@ -211,10 +216,10 @@ class StreamAdmin:
             for each in positions
         ]
 
-    async def _plan(self, stream: Stream, limits: _Limits) -> Sequence[internal_pb2.PurgePosition]:
-        """Ask the leaders of partitions up to where these can be purged. Paused partitions are resumed."""
+    async def _plan(self, stream: Stream, limits: _PurgeLimits) -> Sequence[internal_pb2.PurgePosition]:
+        """Ask the leaders up to which offset each partition can be purged. Paused partitions are resumed."""
         found: dict[int, internal_pb2.PurgePosition] = {}
-        with trio.move_on_after(LEADERS_SECONDS):
+        with trio.move_on_after(LEADER_TIMEOUT):
             while True:
                 questions = await self._questions(stream, limits, found)
                 async with trio.open_nursery() as nursery:
@@ -222,29 +227,22 @@ class StreamAdmin:
                         nursery.start_soon(self._ask_leader, leader, question, found)
                 if len(found) == len(limits.by_partition):
                     return [found[partition_id] for partition_id in sorted(found)]
-                await trio.sleep(AGAIN_SECONDS)
+                await trio.sleep(RETRY_DELAY)
                 await self._controller.refresh()
         missing = min(limits.by_partition.keys() - found.keys())
         leader = self._controller.state.partition(stream.name, missing).leader
-        who = f"its leader {leader} does not answer" if leader else "nobody leads it"
-        raise MetadataError(
-            MetadataCode.FAILED_PRECONDITION,
-            f"nothing was removed: partition {missing} of stream {stream.name!r} cannot be asked, "
-            f"because {who}; `liftbridge cluster status` tells more",
-        )
+        where = f"partition {missing} of stream {stream.name!r}"
+        raise leader_unavailable("nothing was removed", where, leader)
 
     async def _questions(
-        self, stream: Stream, limits: _Limits, found: Mapping[int, internal_pb2.PurgePosition]
+        self, stream: Stream, limits: _PurgeLimits, found: Mapping[int, internal_pb2.PurgePosition]
     ) -> dict[str, internal_pb2.PurgeQuestion]:
-        """Return what to ask which leader about the partitions that are not in `found`."""
+        """Build one request per leader for the partitions that are not in `found` yet."""
         questions: dict[str, internal_pb2.PurgeQuestion] = {}
         for partition_id in sorted(limits.by_partition.keys() - found.keys()):
             model = self._controller.state.partition(stream.name, partition_id)
             if model.paused:
-                try:
-                    await self._pausing.resumed(stream.name, partition_id)
-                except NoRoomError as error:
-                    raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+                await resume(self._pausing, stream.name, partition_id)
                 model = self._controller.state.partition(stream.name, partition_id)
             if model.leader:
                 question = questions.setdefault(
@@ -263,25 +261,14 @@ class StreamAdmin:
         question: internal_pb2.PurgeQuestion,
         found: dict[int, internal_pb2.PurgePosition],
     ) -> None:
-        try:
-            if leader == self._controller.broker:
-                answer = await self._positions(question)
-            else:
-                payload = await self._ask(leader, PLAN_PURGE, question.SerializeToString())
-                answer = internal_pb2.PurgeAnswer.FromString(payload)
-        except NoAnswerError:
-            return  # it is asked again
-        found.update((each.partition, each) for each in answer.partitions)
+        with suppress(NoAnswerError):  # the caller retries
+            payload = await self._ask(leader, PLAN_PURGE, question.SerializeToString())
+            answer = internal_pb2.PurgeAnswer.FromString(payload)
+            found.update((each.partition, each) for each in answer.partitions)
 
     async def answer_plan(self, payload: bytes) -> bytes:
-        """Answer another broker that asks up to where partitions with their leader here can be purged.
-
-        Raises OperationError for an invalid request.
-        """
+        """Report the purge limits of locally led partitions. Raises OperationError if malformed."""
         question = decode_message(internal_pb2.PurgeQuestion, payload, "a question about a purge")
-        return (await self._positions(question)).SerializeToString()
-
-    async def _positions(self, question: internal_pb2.PurgeQuestion) -> internal_pb2.PurgeAnswer:
         await self._controller.consensus.wait_applied(question.applied)
         stream_id = decode_stream_id(question.stream_id)
         answer = internal_pb2.PurgeAnswer()
@@ -289,7 +276,7 @@ class StreamAdmin:
             await self._streams.wait_replica_ready(stream_id, partition_id)
             partition = self._streams.replica((stream_id, partition_id))
             if partition is None or partition.state is not State.LEADING or not partition.established:
-                continue  # it is asked again
+                continue  # the sender retries
             epoch, committed = partition.model.leader_epoch, partition.data.high_watermark + 1
             try:
                 if question.by_time:
@@ -302,14 +289,29 @@ class StreamAdmin:
                 continue
             before = max(first, min(limit, committed))
             answer.partitions.add(partition=partition_id, first=first, before=before, leader_epoch=epoch)
-        return answer
+        return answer.SerializeToString()
 
 
-def _limits_of(request: cluster_pb2.PurgeStreamRequest, partition_ids: Sequence[int]) -> _Limits:
-    """Return what a request wants to remove. Raises MetadataError INVALID_ARGUMENT."""
+async def resume(pausing: PauseManager, stream: str, partition: int) -> None:
+    """Resume a paused partition. Raises MetadataError, RESOURCE_EXHAUSTED if the server has no room."""
+    try:
+        await pausing.resumed(stream, partition)
+    except NoRoomError as error:
+        raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+
+
+def leader_unavailable(outcome: str, partition: str, leader: str) -> MetadataError:
+    """Return the error for a request that failed because a partition has no responding leader."""
+    cause = f"its leader {leader} does not answer" if leader else "nobody leads it"
+    text = f"{outcome}: {partition} cannot be asked, because {cause}; see `liftbridge cluster status`"
+    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+
+
+def _limits_of(request: cluster_pb2.PurgeStreamRequest, partition_ids: Sequence[int]) -> _PurgeLimits:
+    """Return the limits that a purge request specifies. Raises MetadataError INVALID_ARGUMENT."""
     kind = request.WhichOneof("until")
     if bool(kind) == bool(request.before_offsets) or (kind == "everything" and not request.everything):
-        raise invalid("say one of before_offset, before_time, everything and before_offsets")
+        raise invalid("specify exactly one of before_offset, before_time, everything and before_offsets")
     if request.before_offsets:
         if len(request.before_offsets) != len(request.partitions):
             raise invalid(
@@ -324,4 +326,4 @@ def _limits_of(request: cluster_pb2.PurgeStreamRequest, partition_ids: Sequence[
         limits = dict.fromkeys(partition_ids, limit.get(kind or "", INT64_MAX))
     if kind != "before_time" and min(limits.values()) < 0:
         raise invalid(f"an offset cannot be negative, got {min(limits.values())}")
-    return _Limits(limits, by_time=kind == "before_time")
+    return _PurgeLimits(limits, by_time=kind == "before_time")

@@ -19,8 +19,10 @@ UNKNOWN = -1
 
 
 async def add_partition(entry: cluster_pb2.StreamDescription, partition: Partition, *, reads: bool) -> None:
-    """Add a partition with its leader here to the description of its stream. Without `reads`, the log is not
-    read for the time of its oldest message, which is unknown then."""
+    """Add a locally led partition to the description of its stream.
+
+    Unless `reads` is true, the log is not read, and the time of the oldest message is reported as unknown.
+    """
     data = partition.data
     first, following = data.bounds or (UNKNOWN, UNKNOWN)
     oldest, newest = await _times(data, first, following, reads=reads)
@@ -63,5 +65,5 @@ async def _times(data: ReplicaLog, first: int, following: int, *, reads: bool) -
     try:
         frames, _ = await trio.to_thread.run_sync(data.log.reader.read_frames, first, following, b"", 1)
     except (OSError, LogError):
-        return UNKNOWN, newest  # a partition that cannot be read has a problem, which is reported
+        return UNKNOWN, newest  # the read error is reported separately, as a problem of the partition
     return next((message.timestamp for message in messages_in(frames)), UNKNOWN), newest

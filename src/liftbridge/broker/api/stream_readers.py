@@ -1,10 +1,10 @@
-"""Finds out who reads a stream: consumer groups, work queues, cursors, and open subscriptions.
+"""The handler of `DescribeReaders`: lists the groups, work queues, cursors and subscriptions of a stream.
 
-The metadata has the members of groups. The leaders of `__cursors` have all positions. Each server with a
-replica of the stream may have subscriptions. They are asked at the same time, and each has a time limit.
+Group members come from the metadata, stored positions from the leaders of `__cursors`, and subscriptions from
+every server with a replica of the stream. All sources are queried concurrently, each with its own timeout.
 
-Invariant: whatever could not be found out has a reason in `incomplete`. A server that is slow, gone or too
-old never fails the call.
+Invariant: a slow, dead or outdated server never fails the call. The field `incomplete` explains whatever is
+missing from the response.
 
 Tests: tests/system/server/test_server_readers.py, tests/system/clustering/test_readers.py.
 """
@@ -17,12 +17,12 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.group_admin import describe_members, describe_position, handled
+from liftbridge.broker.api.group_admin import describe_members, describe_position, resume_after
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
-from liftbridge.broker.api.partition_offsets import Bounds, PartitionOffsets
-from liftbridge.broker.api.server_health import ServerHealth
-from liftbridge.broker.internal_streams.cursor_listing import PAGE, CursorListing, PartitionOf
-from liftbridge.broker.internal_streams.cursors import NONE_SET
+from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsets
+from liftbridge.broker.api.server_health import HealthCollector
+from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, CursorListing, StreamPartition
+from liftbridge.broker.internal_streams.cursors import NO_POSITION
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.time_slices import in_slices
@@ -34,18 +34,18 @@ from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.words import BEGUN_CURSORS, GROUP_CURSORS
 
-# The maximum number of positions in an answer: so many of groups, and so many of other cursors.
+# The maximum number of group positions in a response. The same limit applies separately to other cursors.
 MAX_POSITIONS = 20_000
-# How long the leader of a partition of `__cursors` may take for all its pages.
-CURSORS_SECONDS = 2.5
-# How long the work queues may take. They give each of their partitions three seconds.
-QUEUES_SECONDS = 4.0
+# How long the leader of a partition of `__cursors` may take to return all its pages.
+CURSORS_TIMEOUT = 2.5
+# The timeout for describing the work queues. It exceeds their own timeout of three seconds per partition.
+QUEUES_TIMEOUT = 4.0
 
 _Response = cluster_pb2.DescribeReadersResponse
 
 
 @dataclass
-class _Positions:
+class _CursorPositions:
     """The stored positions of groups, or of other cursors, by name and partition."""
 
     of_groups: bool
@@ -53,11 +53,11 @@ class _Positions:
     count: int = 0
 
     def add(self, cursor: internal_pb2.Cursor) -> bool:
-        """Keep a position if it is of this kind. Returns False if there is no room for it."""
-        if cursor.offset == NONE_SET or cursor.cursor_id.startswith(GROUP_CURSORS) != self.of_groups:
+        """Add a cursor if it is of the kind that is collected here. Returns False if the limit is reached."""
+        if cursor.offset == NO_POSITION or cursor.cursor_id.startswith(GROUP_CURSORS) != self.of_groups:
             return True
         if cursor.cursor_id.startswith(BEGUN_CURSORS):
-            return True  # a note of the servers, which has no offset
+            return True  # internal bookkeeping that holds a partition count, not an offset
         if self.count == MAX_POSITIONS:
             return False
         self.count += 1
@@ -65,8 +65,8 @@ class _Positions:
         return True
 
 
-class StreamReaders:
-    """Answers `DescribeReaders`, on any server."""
+class DescribeReadersHandler:
+    """The handler of `DescribeReaders`. Any server can serve the call."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class StreamReaders:
         listing: CursorListing,
         offsets: PartitionOffsets,
         subscriptions: OpenSubscriptions,
-        health: ServerHealth,
+        health: HealthCollector,
         queues: QueueAdmin,
     ) -> None:
         self._controller = controller
@@ -91,8 +91,12 @@ class StreamReaders:
             await self._controller.refresh()
         stream = self._state.stream(request.stream)
         partitions = frozenset(chosen_partitions(stream, request.partitions))
-        response, groups, cursors = _Response(), _Positions(of_groups=True), _Positions(of_groups=False)
-        bounds: dict[PartitionOf, Bounds] = {}
+        response, groups, cursors = (
+            _Response(),
+            _CursorPositions(of_groups=True),
+            _CursorPositions(of_groups=False),
+        )
+        bounds: dict[StreamPartition, OffsetRange] = {}
 
         async def add_bounds() -> None:
             bounds.update(await self._offsets.bounds([stream.name]))
@@ -133,8 +137,8 @@ class StreamReaders:
             self._queues.check_usable()
         except RpcFailedError:
             return  # cursors are off or a server is too old, so there are no queues
-        reason = f"no answer within {QUEUES_SECONDS:g} seconds"
-        with trio.move_on_after(QUEUES_SECONDS):
+        reason = f"no answer within {QUEUES_TIMEOUT:g} seconds"
+        with trio.move_on_after(QUEUES_TIMEOUT):
             try:
                 found = await self._queues.describe(stream, "")
             except RpcFailedError as error:
@@ -157,12 +161,17 @@ class StreamReaders:
         response.incomplete.append(f"the work queues are not known: {reason}")
 
     async def _add_stored(
-        self, response: _Response, found: _Positions, number: int, stream: str, partitions: Collection[int]
+        self,
+        response: _Response,
+        found: _CursorPositions,
+        number: int,
+        stream: str,
+        partitions: Collection[int],
     ) -> None:
         """Add the positions in a partition of `__cursors`."""
         prefix = GROUP_CURSORS.encode() if found.of_groups else b""
-        query = internal_pb2.CursorQuery(partition=number, prefix=prefix, stream=stream, most=PAGE)
-        with trio.move_on_after(CURSORS_SECONDS):
+        query = internal_pb2.CursorQuery(partition=number, prefix=prefix, stream=stream, most=PAGE_SIZE)
+        with trio.move_on_after(CURSORS_TIMEOUT):
             while True:
                 page = await self._listing.page(query)
                 if page.problem:
@@ -175,7 +184,7 @@ class StreamReaders:
                 query.after = page.last
         response.incomplete.append(
             f"some positions are not known: partition {number} of stream {CURSORS_STREAM} could not be read "
-            f"within {CURSORS_SECONDS:g} seconds"
+            f"within {CURSORS_TIMEOUT:g} seconds"
         )
 
     async def _add_positions(
@@ -183,9 +192,9 @@ class StreamReaders:
         response: _Response,
         stream: str,
         partitions: list[int],
-        groups: _Positions,
-        cursors: _Positions,
-        bounds: dict[PartitionOf, Bounds],
+        groups: _CursorPositions,
+        cursors: _CursorPositions,
+        bounds: dict[StreamPartition, OffsetRange],
     ) -> None:
         """Add groups and cursors with their lag. A group has a row for each partition, read or not."""
         active = {
@@ -201,7 +210,7 @@ class StreamReaders:
             name: dict.fromkeys(partitions) | groups.by_name.get(name, {}) for name in names
         }
         asked = {
-            ((stream, number), handled(position))
+            ((stream, number), resume_after(position))
             for each in (*rows.values(), *cursors.by_name.values())
             for number, position in each.items()
         }
@@ -209,14 +218,15 @@ class StreamReaders:
 
         def described(number: int, position: int | None, *, begun: bool = True) -> cluster_pb2.GroupPosition:
             where = stream, number
-            lag = lags.get((where, handled(position))) if begun else None
+            lag = lags.get((where, resume_after(position))) if begun else None
             return describe_position(where, position, bounds.get(where), lag)
 
         async for name in in_slices(names):
             entry = response.groups.add(group=name)
             if name in active:
                 describe_members(entry, active[name], only=stream)
-            # Where members begin in a stream that the group has not read, only they know.
+            # The lag is unknown in a stream that the group has not read: only its members know where
+            # they start.
             entry.positions.extend(
                 described(*row, begun=name in groups.by_name) for row in rows[name].items()
             )

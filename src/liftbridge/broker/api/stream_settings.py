@@ -1,6 +1,6 @@
-"""Converts the settings of a stream between the metadata and the service for operators.
+"""Converts stream settings between their form in the metadata and in the service for operators.
 
-The service has the names of `create_stream` in the Python client. Times are milliseconds in both.
+The service uses the argument names of `create_stream` in the Python client. Both forms use milliseconds.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from liftbridge.protocol.stream_settings import FIELDS, SETTINGS
 
 
 def settings_in_effect(stream: Stream, settings: PartitionSettings) -> cluster_pb2.StreamSettings:
-    """Return what applies to a stream on a server with these settings of its partitions."""
+    """Return the effective settings of a stream, given this server's settings for its partitions."""
     found = in_effect(stream, settings).given()
     return cluster_pb2.StreamSettings(
         **{FIELDS[name].name: value for name, value in found.items()},
@@ -24,7 +24,7 @@ def settings_in_effect(stream: Stream, settings: PartitionSettings) -> cluster_p
 
 
 def requested_settings(message: cluster_pb2.StreamSettings) -> StreamSettings:
-    """Return the settings that a request has. As when a stream is created, -1 is no limit."""
+    """Return the settings in a request. As in CreateStream, -1 means no limit."""
     found: dict[str, Any] = {}
     for name, setting in SETTINGS.items():
         if message.HasField(name):
@@ -34,5 +34,5 @@ def requested_settings(message: cluster_pb2.StreamSettings) -> StreamSettings:
 
 
 def requested_resets(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the names in the metadata of settings to reset. A name that is none stays, to be refused."""
+    """Map the names of settings to metadata fields. Unknown names are kept, to be refused later."""
     return tuple(sorted({SETTINGS[name].field if name in SETTINGS else name for name in names}))

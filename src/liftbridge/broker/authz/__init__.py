@@ -1,24 +1,27 @@
-"""Authorization: decides which client may call which RPC, using the model and policy files of the original
-server.
+"""Authorization: decides which client may call which RPC, using the original server's model and policy files.
 
-`rpcs` has the RPCs with their actions and resources. `files` reads the model and the policy, `matcher`
-compiles the expression of the model, and `policy` decides. `token_clients` identifies clients without
-certificates. `authorizer` checks each call before its handler runs, and `audit` logs the decisions. `access`
-starts them. docs/operations/security.md explains why the files are not evaluated by Casbin itself.
+- `rpcs.py` lists the RPCs with their actions and resources.
+- `files.py` reads the model and the policy, `matcher.py` compiles the model's expression, and `policy.py`
+  decides requests. `idle_rules.py` finds rules that can never apply.
+- `token_clients.py` identifies clients without certificates.
+- `authorizer.py` checks each call before its handler runs, and `audit.py` logs the decisions.
+- `access.py` is the service that starts and reloads all of this.
+
+docs/operations/security.md explains why the files are not evaluated by Casbin itself.
 """
 
-from liftbridge.broker.authz.audit import Audit
+from liftbridge.broker.authz.audit import AuditLog
 from liftbridge.broker.authz.authorizer import Authorizer, identity_of
 from liftbridge.broker.authz.files import AuthzFileError
 from liftbridge.broker.authz.policy import Policy, load_policy
-from liftbridge.broker.authz.token_clients import TokenClients
+from liftbridge.broker.authz.token_clients import TokenAuthenticator
 
 __all__ = [
-    "Audit",
+    "AuditLog",
     "Authorizer",
     "AuthzFileError",
     "Policy",
-    "TokenClients",
+    "TokenAuthenticator",
     "identity_of",
     "load_policy",
 ]

@@ -1,10 +1,10 @@
-"""The part of the server that decides who may connect and call: certificates and the authorization of
-clients. It reads their files at the start, when they change, and all of them on SIGHUP.
+"""The service that controls who may connect and call: TLS certificates and client authorization.
 
-Open connections keep the certificate of their handshake, and new ones get the new certificate. Each part is
-replaced completely or not at all. If a file is missing, incomplete, expired or does not match its key, the
-old part stays in force, and the log names the file. Only a certificate that has expired itself is replaced by
-an expired one.
+It reads their files at startup, when they change, and on SIGHUP. Open connections keep the certificate of
+their handshake, and new ones get the new certificate. The certificates, the policy and the tokens are each
+replaced atomically. If a file is missing, incomplete or expired, or does not match its key, the old version
+stays in force and the log names the file. An expired certificate is accepted only as a replacement for one
+that has also expired.
 
 Tests: tests/system/server/test_server_tls.py, tests/system/server/test_server_authz.py.
 """
@@ -18,7 +18,7 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.authz import Audit, Authorizer, AuthzFileError, TokenClients
+from liftbridge.broker.authz import AuditLog, Authorizer, AuthzFileError, TokenAuthenticator
 from liftbridge.broker.config import Config, ConfigError
 from liftbridge.broker.config.certificates import Certificates
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
@@ -35,12 +35,14 @@ UseTls = Callable[[ssl.SSLContext], None]
 
 
 class Access(Part):
-    """See the module. `reloaded` is called when everything that was requested to be read again is in force.
+    """The service that loads and reloads certificates, the policy and tokens.
+
+    `reloaded` is called when all requested reloads have finished.
 
     Attributes:
-        server_tls, peer_tls: the TLS contexts for the port and for connections to other servers, as they were
-            at the start. None without TLS.
-        authorizer: None if every client may do everything.
+        server_tls, peer_tls: the TLS contexts from startup, for incoming connections and for connections to
+            other servers. None without TLS.
+        authorizer: None if authorization is disabled.
     """
 
     server_tls: ssl.SSLContext | None = None
@@ -51,7 +53,7 @@ class Access(Part):
         self._config = config
         self._reloaded = reloaded
         self.certificates = Certificates(config.tls, config.clustering, config.nats)
-        # Made before the server reads the files, so changes during a slow start are noticed, too.
+        # Start watching before the files are first read, so that changes during a slow startup are noticed.
         self._certificate_files = FileWatch(_certificate_files(config))
         self._access_files = FileWatch(_access_files(config))
         self._due: set[FileWatch] = set()
@@ -65,8 +67,7 @@ class Access(Part):
         await trio.to_thread.run_sync(self.certificates.read)
 
     def reload(self) -> None:
-        """Request that all files are read again. This may be called before `run`. Requests that arrive during
-        a reload cause one more."""
+        """Request a reload of all files. This also works before `run` and during another reload."""
         self._ask(self._certificate_files, self._access_files)
 
     def _ask(self, *due: FileWatch) -> None:
@@ -79,10 +80,9 @@ class Access(Part):
             self._ask(files)
 
     async def run(self, use_server_tls: UseTls, use_peer_tls: UseTls) -> None:
-        """Read changed files again, and end what is no longer allowed, until cancelled.
+        """Reload changed files and end calls that are no longer allowed, until cancelled.
 
-        Args:
-            use_server_tls, use_peer_tls: get new certificates, for incoming and outgoing connections.
+        The two callbacks receive the new TLS contexts for incoming and outgoing connections.
         """
         async with trio.open_nursery() as nursery:
             if self.authorizer is not None:
@@ -132,7 +132,7 @@ class Access(Part):
             yield ServerProblem(f"{what}_refused", f"the new {what} cannot be used: {reason}", until_then)
 
     def notices(self) -> Iterable[str]:
-        """Return mistakes in the policy that stop nothing, one sentence each."""
+        """Yield a sentence for each mistake in the policy that does not prevent its use."""
         idle = [] if self.authorizer is None else self.authorizer.idle_rules
         yield from idle[:MAX_NOTICES]
         if len(idle) > MAX_NOTICES:
@@ -157,10 +157,10 @@ def _authorizer(config: Config) -> Authorizer | None:
         return Authorizer(
             tls.client_authz_model,
             tls.client_authz_policy,
-            audit=Audit(allowed, tls.client_authz_audit_max_rate),
+            audit=AuditLog(allowed, tls.client_authz_audit_max_rate),
             groups=tls.client_authz_groups_enabled,
             namespace=config.clustering.namespace,
-            tokens=None if file is None else TokenClients(file),
+            tokens=None if file is None else TokenAuthenticator(file),
         )
     except (AuthzFileError, TokenFileError) as error:
         raise ConfigError(f"authorization cannot be switched on: {error}") from None

@@ -1,9 +1,9 @@
 """The audit log: which client was allowed or denied which action, and from which address.
 
-A denied call is logged as a warning, an allowed one with the configured level. A call that is allowed because
-the policy is older than the action is a warning, too. A client with many denied
-calls must neither fill the disk nor hide the denials of others. So the lines per second are limited, for each
-client and in total. The others are counted, and a summary by client follows at the end of the second.
+A denied call is logged as a warning, and an allowed one at the configured level. A call that is allowed only
+because the policy predates its action is also a warning. A client with many denied calls must neither fill
+the disk nor hide the denials of other clients, so the lines per second are limited, per client and in total.
+Suppressed lines are counted and summarized by client at the end of the second.
 
 Example: `denied: client 'joe', action Publish, resource 'orders', peer ipv4:10.0.0.1:51234`. Values that a
 client has chosen are quoted and shortened.
@@ -25,17 +25,16 @@ logger = logging.getLogger("liftbridge.audit")
 
 PERIOD_SECONDS = 1.0
 PER_CLIENT = 10
-# The maximum numbers of clients that are counted separately in a period, and named in its summary.
+# How many clients are counted separately in one period, and how many are named in its summary.
 MAX_COUNTED = 1000
 MAX_NAMED = 5
 
 
-class Audit:
-    """The audit log.
+class AuditLog:
+    """The rate-limited log of authorization decisions.
 
-    Args:
-        allowed_level: the log level of allowed calls.
-        max_rate: the maximum number of lines about denied calls per second.
+    Allowed calls are logged at `allowed_level`. At most `max_rate` lines per second are logged
+    about denied calls.
     """
 
     def __init__(self, allowed_level: int, max_rate: int) -> None:
@@ -50,26 +49,24 @@ class Audit:
 
     @property
     def logs_allowed(self) -> bool:
-        """Whether allowed calls are logged."""
         return logger.isEnabledFor(self._allowed_level)
 
     def allowed(self, client: str, action: str, resource: str, peer: str) -> None:
-        """Log an allowed call."""
         if self.logs_allowed:
             logger.log(self._allowed_level, "%s", _line("allowed", client, action, resource, peer))
 
     def unchecked(self, client: str, action: str, resource: str, peer: str) -> None:
-        """Log what a client may do only because the policy has no rules about the action."""
+        """Log a call that is allowed only because the policy has no rules for its action."""
         self._write(client, _line("allowed without a rule", client, action, resource, peer))
 
     def denied(self, client: str, action: str, resource: str, peer: str, reason: str = "") -> None:
-        """Log a denied call. The reason is one that the policy does not have."""
+        """Log a denied call. `reason` is given if the cause is something other than the policy."""
         self.calls_denied += 1
         line = _line("denied", client, action, resource, peer)
         self._write(client, f"{line}: {reason}" if reason else line)
 
     def denied_messages(self, client: str, count: int, peer: str) -> None:
-        """Log how many messages of a PublishAsync call were denied, at its end."""
+        """Log the number of denied messages at the end of a PublishAsync call."""
         if count:
             self._write(client, f"denied: client {shown(client)}, {count} messages of a call, peer {peer}")
 
@@ -84,7 +81,7 @@ class Audit:
         logger.warning("%s", line)
 
     async def run(self) -> None:
-        """End a period each second while calls are denied. Runs until cancelled."""
+        """Reset the rate limits and summarize suppressed lines each second, until cancelled."""
         while True:
             await self._begun.wait()
             await trio.sleep(PERIOD_SECONDS)
@@ -106,7 +103,7 @@ class Audit:
 def log_erasure(
     client: str, stream: str, partition: int, offsets: Iterable[int], peer: str, *, certain: bool = True
 ) -> None:
-    """Log who has erased which messages. This is logged always, also without authorization."""
+    """Log who erased which messages. This is always logged, even without authorization."""
     who = f"client {shown(client)}" if client else "a client without a name"
     what = f"stream {shown(stream)}, partition {partition}, offsets {' '.join(map(str, offsets))}"
     logger.warning("%s: %s, %s, peer %s", "erased" if certain else "perhaps erased", who, what, peer)

@@ -1,20 +1,19 @@
-"""Checks every gRPC call before its handler runs, and the streams of publishers in the publish pipeline.
+"""Authorizes every gRPC call before its handler runs, and each stream that a publisher writes to.
 
-The identity of a client is the common name in its verified certificate, as in the original server, or the
-name of its token (`token_clients.py`). This check comes first, so a denied call has no effect and reveals
-nothing about existing streams.
+A client's identity is the common name in its verified certificate, as in the original server, or the name of
+its token (`token_clients.py`). Authorization comes first, so a denied call has no effect and reveals nothing
+about existing streams.
 
-A new policy applies at once: to new calls, to the next message of an open `PublishAsync` call, and to running
-subscriptions. Those that are no longer allowed end with PERMISSION_DENIED. The same applies to tokens that
-expire or are revoked.
+A new policy applies immediately: to new calls, to the next message of an open `PublishAsync` call, and to
+running subscriptions, which end with PERMISSION_DENIED if they are no longer allowed. The same holds for
+tokens that expire or are revoked.
 
-A new file that is not completely understood changes nothing: it is invalid, has rules that can never apply,
-or has no rules at all. At a start there is no earlier policy, so the server takes such a file and warns.
+A reload is refused if the new policy is invalid, has rules that can never apply, or has no rules at all. At
+startup there is no earlier policy to keep, so the server accepts the last two cases and warns.
 
 Invariants:
-- A client without a name may do nothing but ask for health.
-- Nobody may publish to the streams and subjects that the servers use among themselves, whatever the policy
-  says.
+- An unidentified client may only make health checks.
+- No client may publish to the servers' internal streams and subjects, whatever the policy says.
 
 Tests: tests/broker/authz/test_authz_rpcs.py, tests/system/server/test_server_authz.py.
 """
@@ -23,13 +22,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
 import trio
 from google.protobuf.message import Message
 
-from liftbridge.broker.authz.audit import Audit
+from liftbridge.broker.authz.audit import AuditLog
 from liftbridge.broker.authz.files import AuthzFileError
 from liftbridge.broker.authz.policy import Policy, load_policy
 from liftbridge.broker.authz.rpcs import (
@@ -39,9 +39,9 @@ from liftbridge.broker.authz.rpcs import (
     PUBLISH_TO_SUBJECT,
     RECORD_SUBJECT,
     RPCS,
-    Check,
+    Permission,
 )
-from liftbridge.broker.authz.token_clients import WRONG, TokenClients
+from liftbridge.broker.authz.token_clients import WRONG, TokenAuthenticator
 from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
 from liftbridge.net.rpc import CallContext, RpcFailedError, Status, StatusCode, Undecided, rpc_error
 from liftbridge.protocol.credentials import HEADER
@@ -50,31 +50,27 @@ from liftbridge.protocol.token_file import NEVER, TokenFileError
 logger = logging.getLogger("liftbridge.authz")
 
 End = Callable[[Status], None]
-_MOST_WARNINGS = 20
+_MAX_WARNINGS = 20
 (_MAY_PUBLISH,) = RPCS[API + "Publish"].checks
 HEALTH = "/grpc.health.v1.Health/"
-# How late calls may end after the expiry of a token.
-EXPIRY_SECONDS = 1.0
+# How often token expiry is checked, and thus how long a call may outlive its token.
+EXPIRY_POLL_INTERVAL = 1.0
 
 
 def identity_of(context: CallContext) -> str:
-    """Return the common name in the verified certificate of a caller. Empty if there is none, or more than
-    one."""
+    """Return the common name in a caller's verified certificate, or "" unless there is exactly one."""
     subject = (context.peer_certificate or {}).get("subject", ())
     names = [value for part in subject for field, value in part if field == "commonName"]
     return str(names[0]) if len(names) == 1 else ""
 
 
 class Authorizer:
-    """Allows or denies calls.
+    """The guard that allows or denies gRPC calls. Raises AuthzFileError if the model or policy is invalid.
 
     Args:
         groups: whether the RPCs of consumer groups are checked.
-        namespace: the namespace of the cluster, whose subjects belong to the servers.
-        tokens: the clients with tokens. None if only certificates identify clients.
-
-    Raises:
-        AuthzFileError: a file is invalid.
+        namespace: the cluster's namespace, whose subjects are reserved for the servers.
+        tokens: the authenticator for tokens, or None if only certificates identify clients.
     """
 
     def __init__(
@@ -82,10 +78,10 @@ class Authorizer:
         model: Path,
         policy: Path,
         *,
-        audit: Audit,
+        audit: AuditLog,
         groups: bool,
         namespace: str = "",
-        tokens: TokenClients | None = None,
+        tokens: TokenAuthenticator | None = None,
     ) -> None:
         self._files = (model, policy)
         self.audit = audit
@@ -94,15 +90,15 @@ class Authorizer:
         self._tokens = tokens
         self.changed: Callable[[], None] = lambda: None
         """Called after a change of the policy."""
-        self._running: set[_Running] = set()
+        self._running: set[_AuthorizedCall] = set()
         self.refused: dict[str, str] = {}
-        """Why new files are not in force, by what they have: `policy` or `tokens`."""
+        """Why the last reload of a file was refused, under the key `policy` or `tokens`."""
         self._use(load_policy(model, policy))
-        for text in self.idle_rules[:_MOST_WARNINGS]:
+        for text in self.idle_rules[:_MAX_WARNINGS]:
             logger.warning("%s", text)
-        if len(self.idle_rules) > _MOST_WARNINGS:
+        if len(self.idle_rules) > _MAX_WARNINGS:
             logger.warning(
-                "%d more lines of the policy can never apply", len(self.idle_rules) - _MOST_WARNINGS
+                "%d more lines of the policy can never apply", len(self.idle_rules) - _MAX_WARNINGS
             )
 
     @property
@@ -122,7 +118,7 @@ class Authorizer:
             )
 
     async def reload(self) -> None:
-        """Read the files again. If they cannot be used, this is logged, and the old ones stay in force."""
+        """Reload the policy and tokens. An unusable file is logged, and the old version stays in force."""
         await self._reload_tokens()
         model, policy = self._files
         try:
@@ -139,7 +135,7 @@ class Authorizer:
         )
 
     def _check_new(self, loaded: Policy) -> None:
-        """Raise AuthzFileError for a policy that may replace the one in force only at a start."""
+        """Raise AuthzFileError for a suspicious policy, which is accepted at startup but not on a reload."""
         if loaded.content == self._policy.content:
             return
         if loaded.idle:
@@ -166,14 +162,14 @@ class Authorizer:
         logger.info("the new tokens are in force: %d entries", len(self._tokens))
 
     async def end_expired(self) -> None:
-        """End what clients do whose tokens have expired, until cancelled."""
+        """End the calls of clients whose tokens have expired. Runs until cancelled."""
         while self._tokens is not None:
-            await trio.sleep(EXPIRY_SECONDS)
+            await trio.sleep(EXPIRY_POLL_INTERVAL)
             if self._tokens.pass_expiry():
                 self._apply()
 
     def _apply(self) -> int:
-        """Apply a change to open calls. Returns the number of subscriptions that it ends."""
+        """Recheck open calls after a change, and return the number of subscriptions that were ended."""
         self.changed()
         ended = 0
         for running in list(self._running):
@@ -184,8 +180,8 @@ class Authorizer:
                 ended += 1
         return ended
 
-    def _objection(self, running: _Running) -> Status | None:
-        """Why a subscription has to end. None if it is still allowed."""
+    def _objection(self, running: _AuthorizedCall) -> Status | None:
+        """Return the status with which a subscription must end, or None if it is still allowed."""
         client, peer = running.client, running.context.peer
         if self.client_of(running.context) != client:
             check, resource = running.needs[0]
@@ -212,11 +208,10 @@ class Authorizer:
         return identity_of(context) if name is None else name
 
     def client_of(self, context: CallContext) -> str:
-        """Return the name of the client that makes an admitted call. Empty if its token is not valid any
-        more.
+        """Return the name of the client of an admitted call, or "" if its token is no longer valid.
 
-        Each handler has the context as `request.context`. Whatever counts or limits what a client does, over
-        all its connections, belongs to this name.
+        Handlers get the context from `request.context`. Per-client counters and quotas use this name, across
+        all of the client's connections.
         """
         name = None if self._tokens is None else self._tokens.name_of(context)
         return identity_of(context) if name is None else name
@@ -224,17 +219,11 @@ class Authorizer:
     def admit(self, context: CallContext, message: Message | None, end: End) -> Callable[[], None] | None:
         """Allow or deny a call. This is the `Guard` of the gRPC server.
 
-        Args:
-            context: the call.
-            message: its request, None for a stream of requests.
-            end: ends the call later, with a status.
+        `message` is the request, or None for a stream of requests. `end` aborts the call if it later loses
+        its permission. Returns a function to call when the call ends, or None.
 
-        Returns:
-            a function to call at the end of the call, or None.
-
-        Raises:
-            RpcFailedError: PERMISSION_DENIED, UNAUTHENTICATED.
-            Undecided: a password has to be checked first.
+        Raises RpcFailedError with PERMISSION_DENIED or UNAUTHENTICATED, or Undecided if a password has to
+        be verified first.
         """
         if context.method.startswith(HEALTH):
             return None  # health checks reveal nothing, and probes need them
@@ -262,14 +251,14 @@ class Authorizer:
                 self.audit.allowed(client, check.action, resource, peer)
         if method != "Subscribe" and not rpc.first_message:
             return None
-        running = _Running(client, needs, context, end)
+        running = _AuthorizedCall(client, needs, context, end)
         self._running.add(running)
         return lambda: self._running.discard(running)
 
     async def admit_first(
         self, context: CallContext, message: Message, end: End
     ) -> Callable[[], None] | None:
-        """Allow or deny a call by the first of its requests. As `admit`, but this can wait."""
+        """Authorize a streaming call by its first request. Like `admit`, but waits for password checks."""
         while True:
             try:
                 return self.admit(context, message, end)
@@ -278,7 +267,7 @@ class Authorizer:
             await wait()
 
     async def check(self, context: CallContext, action: str, resource: str) -> None:
-        """Allow or deny a request that is no gRPC call. Raises RpcFailedError, as `admit` does."""
+        """Authorize a request that is not a gRPC call. Raises RpcFailedError, as `admit` does."""
         while True:
             try:
                 client = self._identify(context, action, resource)
@@ -290,7 +279,7 @@ class Authorizer:
             self._deny(client, action, resource, context.peer)
         self.audit.allowed(client, action, resource, context.peer)
 
-    def _allows(self, client: str, check: Check, resource: str) -> bool:
+    def _allows(self, client: str, check: Permission, resource: str) -> bool:
         if check.groups and not self._groups:
             return True
         if check.action == RECORD_SUBJECT and not self._subjects_checked:
@@ -302,8 +291,10 @@ class Authorizer:
         return self._policy.allows(client, resource, check.action)
 
     def _is_unchecked(self, client: str, subject: str) -> bool:
-        """Whether a client may record a subject only because the policy does not know the action. A client
-        that may create a stream with the name of the subject is not worth a warning."""
+        """Return whether a client may record a subject only because the policy never mentions that action.
+
+        A client that may create a stream named after the subject is not worth a warning.
+        """
         return not self._subjects_checked and not self._policy.allows(client, subject, CREATE_STREAM)
 
     def _deny(self, client: str, action: str, resource: str, peer: str) -> NoReturn:
@@ -312,7 +303,7 @@ class Authorizer:
         raise rpc_error(status.status_code, status.status_message)
 
     def permit(self, context: CallContext) -> Callable[[bytes], bytes | None]:
-        """Return the function that a `PublishCall` calls for each stream, and not for each message."""
+        """Return the permission check that a `PublishCall` runs once per stream, rather than per message."""
         peer = context.peer
 
         def ask(name: bytes) -> bytes | None:
@@ -327,10 +318,12 @@ class Authorizer:
         return ask
 
     def reusable_until(self) -> float:
-        """Return until when the results of `permit` also hold for later calls of the same caller, unless
-        `changed` is called. In seconds since the epoch."""
+        """Return the Unix time until which the results of `permit` may be reused for the same caller.
+
+        A call of `changed` invalidates them earlier.
+        """
         if self.audit.logs_allowed:
-            return 0  # each call needs its own line
+            return 0  # each call needs its own audit log line
         return NEVER if self._tokens is None else self._tokens.next_expiry
 
     def note_denied(self, context: CallContext, count: int) -> None:
@@ -342,21 +335,17 @@ class Authorizer:
         self.audit.denied(self.client_of(context), "ackInbox", inbox, context.peer)
 
 
-class _Running:
-    """A running subscription, which a new policy may end."""
+@dataclass(eq=False, slots=True)
+class _AuthorizedCall:
+    """A running subscription or `Work` call, which a new policy may end."""
 
-    __slots__ = ("client", "context", "end", "needs")
-
-    def __init__(
-        self, client: str, needs: Sequence[tuple[Check, str]], context: CallContext, end: End
-    ) -> None:
-        self.client = client
-        self.needs = needs
-        self.context = context
-        self.end = end
+    client: str
+    needs: Sequence[tuple[Permission, str]]
+    context: CallContext
+    end: End
 
 
 def _refused(action: str, resource: str) -> Any:
-    # Clients compare the text up to "call".
+    # Clients match the message up to the word "call".
     text = f"The client is not authorized to call {action} on resource {shown(resource)}"
     return Status(StatusCode.PERMISSION_DENIED, text)

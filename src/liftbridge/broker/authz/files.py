@@ -1,5 +1,4 @@
-"""Reads model and policy files strictly: anything that would be ignored or fail later is an error with its
-line.
+"""Reads model and policy files strictly: anything that would be ignored or fail later is an error.
 
 A model is an INI file with the sections of Casbin. A policy is a CSV file, also as spreadsheets save it. Each
 line is a rule, `p, client, resource, action`, or assigns a role, `g, client, role`. `#` starts a comment.
@@ -29,11 +28,11 @@ _SECTIONS = {
 
 
 class AuthzFileError(Exception):
-    """A model or policy file is invalid. The text has the file, the line and the remedy."""
+    """A model or policy file is invalid. The message gives the file, the line and the remedy."""
 
 
-class Effect(Enum):
-    """How matching rules lead to a decision."""
+class PolicyEffect(Enum):
+    """The ways in which a Casbin model can combine matching rules into a decision."""
 
     ALLOW_OVERRIDES = "some(where(p.eft==allow))"
     DENY_OVERRIDES = "!some(where(p.eft==deny))"
@@ -42,33 +41,28 @@ class Effect(Enum):
 
 
 @dataclass(frozen=True)
-class Model:
+class CasbinModel:
     """A model file: the fields of requests and rules, the role definitions, the effect and the expression."""
 
     path: Path
     request: tuple[str, ...]
     rule: tuple[str, ...]
     roles: tuple[str, ...]
-    effect: Effect
+    effect: PolicyEffect
     matcher: str
     matcher_line: int
 
 
 @dataclass(frozen=True)
-class Rules:
-    """A policy file: the rules in order, and for each role definition the members with their roles. Each has
-    its line."""
+class PolicyRules:
+    """The rules of a policy file in order, and its (member, role) pairs, with their line numbers."""
 
     rules: tuple[tuple[int, tuple[str, ...]], ...]
     links: dict[str, list[tuple[int, str, str]]]
 
 
-def read_model(path: Path) -> Model:
-    """Read a model file.
-
-    Raises:
-        AuthzFileError: it is unreadable, invalid, or not supported by this server.
-    """
+def read_model(path: Path) -> CasbinModel:
+    """Read a model file. Raises AuthzFileError if it is unreadable, invalid or not supported."""
     found = _definitions(path)
     (request_line, request_text), (rule_line, rule_text) = (_needed(path, found, name) for name in ("r", "p"))
     effect_line, effect_text = _needed(path, found, "e")
@@ -81,9 +75,9 @@ def read_model(path: Path) -> Model:
         )
     rule = _fields(path, rule_line, rule_text)
     try:
-        effect = Effect("".join(effect_text.split()))
+        effect = PolicyEffect("".join(effect_text.split()))
     except ValueError:
-        known = "; ".join(item.value for item in Effect)
+        known = "; ".join(item.value for item in PolicyEffect)
         raise AuthzFileError(f"{path} line {effect_line}: unknown effect; the effects are: {known}") from None
     roles = tuple(name for name in found if name.startswith("g"))
     for name in roles:
@@ -92,7 +86,7 @@ def read_model(path: Path) -> Model:
             raise AuthzFileError(
                 f"{path} line {line}: this server has no domains for roles; write {name} = _, _"
             )
-    return Model(path, request, rule, roles, effect, matcher, matcher_line)
+    return CasbinModel(path, request, rule, roles, effect, matcher, matcher_line)
 
 
 def _needed(path: Path, found: dict[str, tuple[int, str]], name: str) -> tuple[int, str]:
@@ -160,12 +154,8 @@ def _without_comment(line: str) -> str:
     return re.sub(r"""^((?:[^"'#]|"[^"]*"|'[^']*')*)#.*""", r"\1", line).strip()
 
 
-def read_rules(path: Path, model: Model) -> Rules:
-    """Read a policy file.
-
-    Raises:
-        AuthzFileError: it is unreadable, or a line does not fit the model.
-    """
+def read_rules(path: Path, model: CasbinModel) -> PolicyRules:
+    """Read a policy file. Raises AuthzFileError if it is unreadable or a line does not fit the model."""
     rules: list[tuple[int, tuple[str, ...]]] = []
     links: dict[str, list[tuple[int, str, str]]] = {name: [] for name in model.roles}
     effect_field = model.rule.index("eft") if "eft" in model.rule else -1
@@ -197,31 +187,31 @@ def read_rules(path: Path, model: Model) -> Rules:
             raise AuthzFileError(
                 f"{where}: {kind!r} is nothing that the model {model.path} defines; it has {known}"
             )
-    return Rules(tuple(rules), links)
+    return PolicyRules(tuple(rules), links)
 
 
-# Spreadsheets separate fields by semicolons where the comma is the decimal point, and by tabs on request.
+# Spreadsheets separate fields with semicolons in locales that use a decimal comma, and optionally with tabs.
 _SEPARATOR = re.compile(r"""\s*["']?\s*\w+\s*["']?\s*([,;\t])""")
 
 
 def _row(line: str) -> list[str]:
-    """Return the fields of a line: one empty field for a line without any, such as a comment.
+    """Split a line into fields. A comment or blank line yields one empty field.
 
-    Names get the composed form of accents (NFC). Macs write them decomposed, and both look the same.
+    Names are normalized to NFC, because macOS writes accents in decomposed form and both forms look the same.
     """
     line = unicodedata.normalize("NFC", line.strip(" "))
-    # Excel writes or wants a first line `sep=;`.
+    # Excel uses a first line such as `sep=;` to declare the separator.
     if line.startswith(("#", "sep=")) or not line.strip(',;"' + string.whitespace):
         return [""]
     separated = _SEPARATOR.match(line)
     separator = separated[1] if separated else ","
     (row,) = csv.reader([line], delimiter=separator, skipinitialspace=True, strict=True)
     fields = [unwrapped(field) for field in row]
-    return [""] if fields[0].startswith("#") else fields  # a comment with a comma gets quotes
+    return [""] if fields[0].startswith("#") else fields  # spreadsheets quote a comment that contains a comma
 
 
 def _without_empty_end(values: list[str], expected: int) -> list[str]:
-    """Spreadsheets save all rows with as many fields as the longest one has."""
+    """Strip the empty trailing fields with which spreadsheets pad rows to the same length."""
     while len(values) > expected and not values[-1]:
         values = values[:-1]
     return values

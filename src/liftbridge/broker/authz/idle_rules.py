@@ -12,19 +12,19 @@ import difflib
 from collections.abc import Iterator
 from functools import lru_cache
 
-from liftbridge.broker.authz.files import Effect, Model, Rules
+from liftbridge.broker.authz.files import CasbinModel, PolicyEffect, PolicyRules
 from liftbridge.broker.authz.matcher import Matcher
-from liftbridge.broker.authz.partial import ANYTHING, Unknown
-from liftbridge.broker.authz.rpcs import ACTIONS, PUBLISH_TO_SUBJECT, RECORD_SUBJECT, RPCS, Check
+from liftbridge.broker.authz.partial import ANYTHING, UnknownValue
+from liftbridge.broker.authz.rpcs import ACTIONS, PUBLISH_TO_SUBJECT, RECORD_SUBJECT, RPCS, Permission
 from liftbridge.core.metadata.validation import is_stream_name
 from liftbridge.util.user_text import has_unseen
 
-_SOMETHING = Unknown(bool)
-_STREAM = Unknown(is_stream_name)
-_FEW = 0.6  # how similar a word has to be to be suggested
+_SOMETHING = UnknownValue(bool)
+_STREAM = UnknownValue(is_stream_name)
+_MIN_SIMILARITY = 0.6  # the minimum similarity for a suggested spelling
 
 
-def _resource_of(check: Check) -> str | Unknown:
+def _resource_of(check: Permission) -> str | UnknownValue:
     if not check.field:
         return check.resource
     return _SOMETHING if check.groups or check.action in (RECORD_SUBJECT, PUBLISH_TO_SUBJECT) else _STREAM
@@ -33,13 +33,13 @@ def _resource_of(check: Check) -> str | Unknown:
 _RESOURCES = {check.action: _resource_of(check) for rpc in RPCS.values() for check in rpc.checks}
 
 
-def idle_lines(model: Model, rules: Rules, matcher: Matcher) -> Iterator[tuple[int, str]]:
+def idle_lines(model: CasbinModel, rules: PolicyRules, matcher: Matcher) -> Iterator[tuple[int, str]]:
     """Yield the line and the reason of each rule and role that can never apply."""
     act = model.rule.index(model.request[2]) if model.request[2] in model.rule else -1
     obj = model.rule.index(model.request[1]) if model.request[1] in model.rule else -1
     eft = model.rule.index("eft") if "eft" in model.rule else -1
     for line, rule in rules.rules:
-        if eft >= 0 and rule[eft] == "deny" and model.effect is Effect.ALLOW_OVERRIDES:
+        if eft >= 0 and rule[eft] == "deny" and model.effect is PolicyEffect.ALLOW_OVERRIDES:
             yield line, f"the effect of the model, {model.effect.value}, ignores rules that deny"
             continue
         if unseen := next(filter(has_unseen, rule), ""):
@@ -55,12 +55,12 @@ def idle_lines(model: Model, rules: Rules, matcher: Matcher) -> Iterator[tuple[i
         else:
             near = _similar(action)
             yield line, f"there is no action {action!r}" + (f"; did you mean {near}?" if near else "")
-    if model.effect is not Effect.ALLOW_OVERRIDES:
+    if model.effect is not PolicyEffect.ALLOW_OVERRIDES:
         yield from _unused_roles(model, rules)
 
 
 def _may_apply(matcher: Matcher, rule: tuple[str, ...], action: str) -> bool:
-    # Most rules name their action, which is tried first.
+    # Most rules name their action literally, so try that one first.
     likely = [action] if action in _RESOURCES else []
     return any(
         matcher.might_match((_SOMETHING, _RESOURCES[each], each), rule) is not False
@@ -78,12 +78,12 @@ def _wrong_resource(resource: str, action: str) -> str:
 @lru_cache(maxsize=256)
 def _similar(action: str) -> str:
     by_case = {each.lower(): each for each in ACTIONS}
-    near = difflib.get_close_matches(action.lower(), sorted(by_case), n=1, cutoff=_FEW)
+    near = difflib.get_close_matches(action.lower(), sorted(by_case), n=1, cutoff=_MIN_SIMILARITY)
     return by_case[near[0]] if near else ""
 
 
-def _unused_roles(model: Model, rules: Rules) -> Iterator[tuple[int, str]]:
-    """Where rules can deny, a member of a misspelt role is denied nothing."""
+def _unused_roles(model: CasbinModel, rules: PolicyRules) -> Iterator[tuple[int, str]]:
+    """Yield assignments to unused roles. A misspelt role would exempt its members from deny rules."""
     for links in rules.links.values():
         used = {field for _, rule in rules.rules for field in rule}
         used |= {role for _, _, role in links if role in model.matcher}

@@ -5,10 +5,10 @@ request (`r.sub`) and of the rule (`p.sub`), and functions. Every part has a typ
 expression that could fail on a request is refused when the file is read. The expression becomes closures, and
 no text of the file is run as Python.
 
-Each part also becomes a `Partial`, which finds rules that can never apply.
+Each subexpression is also compiled to a `Partial`, which is used to find rules that can never apply.
 
-`Matcher.literal` lists the comparisons `r.x == p.y` that are true in every match. The policy uses them to
-find rules without trying each.
+`Matcher.literal` lists the comparisons `r.x == p.y` that hold in every match. The policy uses them to index
+its rules instead of trying each one.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ class MatcherError(Exception):
 
 @dataclass(frozen=True)
 class Matcher:
-    """A compiled expression.
+    """A compiled matcher expression.
 
     Attributes:
-        matches: decides a request and a rule, given as tuples of fields.
-        might_match: the same for a request that is not completely known.
+        matches: evaluates the expression for a request and a rule, given as tuples of fields.
+        might_match: evaluates it for a request with unknown fields.
         literal: pairs of a request field and a rule field that are equal in every match.
         patterns: the rule fields that contain patterns, each with the function that uses it.
     """
@@ -53,7 +53,7 @@ class Matcher:
 
 
 @dataclass(frozen=True)
-class _Node:
+class _ExpressionNode:
     value: Value
     partial: Partial
     is_text: bool
@@ -67,23 +67,18 @@ class _Node:
 def compile_matcher(
     text: str, request: Mapping[str, int], rule: Mapping[str, int], roles: Mapping[str, Function]
 ) -> Matcher:
-    """Compile an expression.
+    """Compile an expression. Raises MatcherError if it is invalid or uses an unsupported feature.
 
-    Args:
-        request: the index of each field of `r`.
-        rule: the index of each field of `p`.
-        roles: the functions of the model's role definitions, such as `g`.
-
-    Raises:
-        MatcherError: the expression is invalid, or this server does not support a part of it.
+    `request` and `rule` map the fields of `r` and `p` to their indexes. `roles` has the functions of the
+    model's role definitions, such as `g`.
     """
-    parser = _Parser(text, request, rule, {**FUNCTIONS, **roles})
+    parser = _ExpressionParser(text, request, rule, {**FUNCTIONS, **roles})
     node = parser.whole()
     value = node.value
     return Matcher(lambda r, p: value(r, p) is True, node.partial, node.literal, frozenset(parser.patterns))
 
 
-class _Parser:
+class _ExpressionParser:
     """A recursive-descent parser, with one method per level of precedence."""
 
     def __init__(
@@ -106,7 +101,7 @@ class _Parser:
         self._depth = 0
         self.patterns: set[tuple[Function, int]] = set()
 
-    def whole(self) -> _Node:
+    def whole(self) -> _ExpressionNode:
         node = self._truth(self._either(), "the expression")
         if self._position < len(self._tokens):
             raise MatcherError(f"{self._tokens[self._position][1]!r} is more than one expression")
@@ -131,18 +126,18 @@ class _Parser:
             raise MatcherError(f"{text!r} is missing before {self._peek()[1]}")
 
     @staticmethod
-    def _truth(node: _Node, where: str) -> _Node:
+    def _truth(node: _ExpressionNode, where: str) -> _ExpressionNode:
         if node.is_text:
             raise MatcherError(f"{where} is the text {node.source}, but has to be true or false")
         return node
 
     @staticmethod
-    def _text(node: _Node, where: str) -> _Node:
+    def _text(node: _ExpressionNode, where: str) -> _ExpressionNode:
         if not node.is_text:
             raise MatcherError(f"{where} takes texts, and {node.source} is not one")
         return node
 
-    def _either(self) -> _Node:
+    def _either(self) -> _ExpressionNode:
         self._depth += 1
         if self._depth > _MAX_DEPTH:
             raise MatcherError("the expression is nested too deep")
@@ -154,9 +149,9 @@ class _Parser:
             return sides[0]
         values = [self._truth(side, "a side of ||").value for side in sides]
         partials = partial.either([side.partial for side in sides])
-        return _Node(_joined(values, _or), partials, False, "||")
+        return _ExpressionNode(_joined(values, _or), partials, False, "||")
 
-    def _both(self) -> _Node:
+    def _both(self) -> _ExpressionNode:
         sides = [self._comparison()]
         while self._accept("&&"):
             sides.append(self._comparison())
@@ -165,42 +160,36 @@ class _Parser:
         values = [self._truth(side, "a side of &&").value for side in sides]
         literal = tuple(pair for side in sides for pair in side.literal)
         partials = partial.both([side.partial for side in sides])
-        return _Node(_joined(values, _and), partials, False, "&&", literal=literal)
+        return _ExpressionNode(_joined(values, _and), partials, False, "&&", literal=literal)
 
-    def _comparison(self) -> _Node:
+    def _comparison(self) -> _ExpressionNode:
         left = self._single()
-        if self._accept("=="):
-            right = self._single()
-            self._same_type(left, right)
-            partials = partial.equal(left.partial, right.partial)
-            literal = _literal(left, right)
-            return _Node(_equal(left.value, right.value), partials, False, "==", literal=literal)
-        if self._accept("!="):
-            right = self._single()
-            self._same_type(left, right)
-            partials = partial.negated(partial.equal(left.partial, right.partial))
-            return _Node(_unequal(left.value, right.value), partials, False, "!=")
+        for operator in ("==", "!="):
+            if self._accept(operator):
+                right = self._single()
+                if left.is_text != right.is_text:
+                    raise MatcherError(f"{left.source} and {right.source} cannot be compared")
+                equal, partials = _equal(left.value, right.value), partial.equal(left.partial, right.partial)
+                if operator == "!=":
+                    return _ExpressionNode(_not(equal), partial.negated(partials), False, operator)
+                return _ExpressionNode(equal, partials, False, operator, literal=_literal(left, right))
         if self._accept("in"):
             self._expect("(")
             members = self._arguments("in")
             value = self._text(left, "in").value
             partials = partial.either([partial.equal(left.partial, member.partial) for member in members])
-            return _Node(_member(value, tuple(member.value for member in members)), partials, False, "in")
+            comparisons = [_equal(value, member.value) for member in members]
+            return _ExpressionNode(_joined(comparisons, _or), partials, False, "in")
         return left
 
-    @staticmethod
-    def _same_type(left: _Node, right: _Node) -> None:
-        if left.is_text != right.is_text:
-            raise MatcherError(f"{left.source} and {right.source} cannot be compared")
-
-    def _arguments(self, function: str) -> list[_Node]:
+    def _arguments(self, function: str) -> list[_ExpressionNode]:
         found = [self._text(self._either(), function)]
         while self._accept(","):
             found.append(self._text(self._either(), function))
         self._expect(")")
         return found
 
-    def _single(self) -> _Node:
+    def _single(self) -> _ExpressionNode:
         kind, token = self._take()
         if (kind, token) == ("op", "!"):
             self._depth += 1
@@ -208,34 +197,36 @@ class _Parser:
                 raise MatcherError("the expression is nested too deep")
             node = self._truth(self._single(), "what ! negates")
             self._depth -= 1
-            return _Node(_not(node.value), partial.negated(node.partial), False, "!")
+            return _ExpressionNode(_not(node.value), partial.negated(node.partial), False, "!")
         if (kind, token) == ("op", "("):
             node = self._either()
             self._expect(")")
             return node
         if kind == "text":
             constant = _constant(token[1:-1])
-            return _Node(constant, constant, True, token, constant=token[1:-1])
+            return _ExpressionNode(constant, constant, True, token, constant=token[1:-1])
         if kind == "name":
             return self._name(token)
         raise MatcherError(f"{token} stands where a value is expected")
 
-    def _name(self, name: str) -> _Node:
+    def _name(self, name: str) -> _ExpressionNode:
         if name in ("true", "false"):
             constant = _constant(name == "true")
-            return _Node(constant, constant, False, name)
+            return _ExpressionNode(constant, constant, False, name)
         if self._accept("("):
             return self._call(name)
         owner, _, field = name.partition(".")
         if owner == "r" and field in self._request:
             index = self._request[field]
-            return _Node(lambda r, p: r[index], lambda r, p: r[index], True, name, request_field=index)
+            return _ExpressionNode(
+                lambda r, p: r[index], lambda r, p: r[index], True, name, request_field=index
+            )
         if owner == "p" and field in self._rule:
             index = self._rule[field]
-            return _Node(lambda r, p: p[index], lambda r, p: p[index], True, name, rule_field=index)
+            return _ExpressionNode(lambda r, p: p[index], lambda r, p: p[index], True, name, rule_field=index)
         raise MatcherError(f"{name} is not a field of the model's request (r.) or rule (p.)")
 
-    def _call(self, name: str) -> _Node:
+    def _call(self, name: str) -> _ExpressionNode:
         function = self._functions.get(name)
         if function is None:
             known = ", ".join(sorted(self._functions))
@@ -248,10 +239,10 @@ class _Parser:
         first, second = arguments
         regex = function in PATTERN_FUNCTIONS
         partials = partial.called(function, first.partial, second.partial, regex=regex)
-        return _Node(_called(function, first.value, second.value), partials, False, f"{name}(...)")
+        return _ExpressionNode(_called(function, first.value, second.value), partials, False, f"{name}(...)")
 
-    def _check_pattern(self, name: str, function: Function, pattern: _Node) -> None:
-        """Allow patterns from the files only. A client could choose one that takes forever to match."""
+    def _check_pattern(self, name: str, function: Function, pattern: _ExpressionNode) -> None:
+        """Allow patterns only from the files, since a client could choose one that matches slowly."""
         if pattern.rule_field >= 0:
             self.patterns.add((function, pattern.rule_field))
         elif pattern.constant is not None:
@@ -263,7 +254,7 @@ class _Parser:
             raise MatcherError(f"the pattern of {name} is its second text, a field of p or a text in quotes")
 
 
-def _literal(left: _Node, right: _Node) -> tuple[tuple[int, int], ...]:
+def _literal(left: _ExpressionNode, right: _ExpressionNode) -> tuple[tuple[int, int], ...]:
     for one, other in ((left, right), (right, left)):
         if one.request_field >= 0 and other.rule_field >= 0:
             return ((one.request_field, other.rule_field),)
@@ -298,14 +289,6 @@ def _equal(left: Value, right: Value) -> Value:
     return lambda r, p: left(r, p) == right(r, p)
 
 
-def _unequal(left: Value, right: Value) -> Value:
-    return lambda r, p: left(r, p) != right(r, p)
-
-
-def _member(value: Value, members: tuple[Value, ...]) -> Value:
-    return lambda r, p: any(value(r, p) == member(r, p) for member in members)
-
-
 def _called(function: Function, first: Value, second: Value) -> Value:
     return lambda r, p: function(str(first(r, p)), str(second(r, p)))
 
@@ -314,8 +297,7 @@ def _called(function: Function, first: Value, second: Value) -> Value:
 
 
 def key_match(key: str, pattern: str) -> bool:
-    """Whether `key` equals `pattern`, where the first `*` matches any ending: `orders.*` matches
-    `orders.eu`."""
+    """Match `key` against a pattern whose first `*` stands for any suffix: `orders.*` matches `orders.eu`."""
     prefix, star, _ = pattern.partition("*")
     return key.startswith(prefix) if star else key == pattern
 
@@ -333,7 +315,7 @@ def key_match3(key: str, pattern: str) -> bool:
 
 
 def regex_match(key: str, pattern: str) -> bool:
-    """Whether the regular expression matches anywhere in `key`. Use `^` and `$` to match all of it."""
+    """Search for a regular expression anywhere in `key`. Use `^` and `$` to match all of it."""
     return _compiled(pattern).search(key) is not None
 
 

@@ -1,10 +1,10 @@
-"""Evaluates the expression of a model for requests of which not everything is known.
+"""Evaluates the expression of a model for requests with unknown fields.
 
-So the server finds rules that can never apply: those whose expression is false for every action that exists,
-whoever the client is. A value that is not known is `Unknown`, or `Possible` if some texts are ruled out. The
-result of an expression is True, False, or `Unknown` if it depends on such values.
+The server uses this to find rules that can never apply: those whose expression is false for every existing
+action, whoever the client is. An expression evaluates to True, to False, or to `UnknownValue` if the result
+depends on unknown fields.
 
-Invariant: an expression that is true for some request is never False here.
+Invariant: an expression that is true for some request never evaluates to False here.
 """
 
 from __future__ import annotations
@@ -14,75 +14,74 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Unknown:
-    """A text that is not known. `can_be` says whether it may be a given one."""
+class UnknownValue:
+    """A placeholder for an unknown string. `can_be` returns whether it may equal a given string."""
 
     can_be: Callable[[str], bool] = lambda text: True
 
 
-ANYTHING = Unknown()
-Partial = Callable[[Sequence["str | Unknown"], tuple[str, ...]], "str | bool | Unknown"]
+ANYTHING = UnknownValue()
+Partial = Callable[[Sequence["str | UnknownValue"], tuple[str, ...]], "str | bool | UnknownValue"]
 
 
 def equal(left: Partial, right: Partial) -> Partial:
-    """`==`"""
-
-    def evaluate(r: Sequence[str | Unknown], p: tuple[str, ...]) -> str | bool | Unknown:
-        return _same(left(r, p), right(r, p))
-
-    return evaluate
+    """Build the partial evaluation of `==`."""
+    return lambda r, p: _same(left(r, p), right(r, p))
 
 
-def _same(one: str | bool | Unknown, other: str | bool | Unknown) -> bool | Unknown:
-    if isinstance(one, Unknown) and isinstance(other, Unknown):
+def _same(one: str | bool | UnknownValue, other: str | bool | UnknownValue) -> bool | UnknownValue:
+    if isinstance(one, UnknownValue) and isinstance(other, UnknownValue):
         return ANYTHING
-    if isinstance(other, Unknown):
+    if isinstance(other, UnknownValue):
         one, other = other, one
-    if isinstance(one, Unknown):
+    if isinstance(one, UnknownValue):
         return ANYTHING if not isinstance(other, str) or one.can_be(other) else False
     return one == other
 
 
 def negated(value: Partial) -> Partial:
-    """`!`"""
+    """Build the partial evaluation of `!`."""
 
-    def evaluate(r: Sequence[str | Unknown], p: tuple[str, ...]) -> str | bool | Unknown:
+    def evaluate(r: Sequence[str | UnknownValue], p: tuple[str, ...]) -> str | bool | UnknownValue:
         found = value(r, p)
-        return found if isinstance(found, Unknown) else not found
+        return found if isinstance(found, UnknownValue) else not found
 
     return evaluate
 
 
 def either(values: Sequence[Partial]) -> Partial:
-    """`||`"""
+    """Build the partial evaluation of `||`."""
 
-    def evaluate(r: Sequence[str | Unknown], p: tuple[str, ...]) -> str | bool | Unknown:
+    def evaluate(r: Sequence[str | UnknownValue], p: tuple[str, ...]) -> str | bool | UnknownValue:
         unknown = False
         for value in values:
             found = value(r, p)
             if found is True:
                 return True
-            unknown = unknown or isinstance(found, Unknown)
+            unknown = unknown or isinstance(found, UnknownValue)
         return ANYTHING if unknown else False
 
     return evaluate
 
 
 def both(values: Sequence[Partial]) -> Partial:
-    """`&&`"""
+    """Build the partial evaluation of `&&`."""
     return negated(either([negated(value) for value in values]))
 
 
 def called(
     function: Callable[[str, str], bool], first: Partial, second: Partial, *, regex: bool = False
 ) -> Partial:
-    """A function of the model. Only a regular expression, as its second text, matches anything if empty."""
+    """Build the partial evaluation of a function call.
 
-    def evaluate(r: Sequence[str | Unknown], p: tuple[str, ...]) -> str | bool | Unknown:
+    An empty pattern matches only the empty string, unless it is a `regex`, which then matches anything.
+    """
+
+    def evaluate(r: Sequence[str | UnknownValue], p: tuple[str, ...]) -> str | bool | UnknownValue:
         one, other = first(r, p), second(r, p)
-        if isinstance(one, Unknown) and other == "" and not regex:
+        if isinstance(one, UnknownValue) and other == "" and not regex:
             return _same(one, other)
-        if isinstance(one, Unknown) or isinstance(other, Unknown):
+        if isinstance(one, UnknownValue) or isinstance(other, UnknownValue):
             return ANYTHING
         return function(str(one), str(other))
 

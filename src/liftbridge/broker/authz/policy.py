@@ -4,7 +4,7 @@ Invariants:
 - A `Policy` never changes. A reload creates a new one, without cached decisions.
 - If no rule matches, the effect of the model decides. With an effect that needs a rule, nothing is allowed
   without one.
-- Names that look the same are the same: both sides of a comparison have the composed form of accents.
+- Names that look the same compare equal, because both sides are normalized to NFC.
 - A decision never fails, because all parts of the files are checked when they are read.
 - The cost of a request is bounded. Rules are found by their literal fields, names that are longer than any
   resource match nothing, and the cache of decisions has a maximum size.
@@ -19,28 +19,36 @@ from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 
-from liftbridge.broker.authz.files import AuthzFileError, Effect, Model, Rules, read_model, read_rules
+from liftbridge.broker.authz.files import (
+    AuthzFileError,
+    CasbinModel,
+    PolicyEffect,
+    PolicyRules,
+    read_model,
+    read_rules,
+)
 from liftbridge.broker.authz.idle_rules import idle_lines
 from liftbridge.broker.authz.matcher import Matcher, MatcherError, compile_matcher
 
 # This is longer than any stream name or subject. Longer names match nothing, and no pattern is tried on them.
 MAX_RESOURCE = 2048
-_REMEMBERED = 4096
+_CACHED_DECISIONS = 4096
 _ROLE_DEPTH = 10  # as in Casbin
 _WHOLE_NUMBER = re.compile(r"[+-]?[0-9]{1,18}")
 
 
-class Roles:
+class RoleHierarchy:
     """The roles of each member, including those of its roles."""
 
     def __init__(self, links: Iterable[tuple[str, str]]) -> None:
         self._direct: dict[str, set[str]] = {}
         for member, role in links:
             self._direct.setdefault(member, set()).add(role)
-        self._all: dict[str, frozenset[str]] = {}  # members in the file only, so clients cannot fill it
+        # Caches only members from the file, so clients cannot make it grow.
+        self._all: dict[str, frozenset[str]] = {}
 
     def has(self, member: str, role: str) -> bool:
-        """Whether `member` is `role`, or has it."""
+        """Return whether `member` equals `role` or has that role, directly or indirectly."""
         if member == role:
             return True
         if member not in self._direct:
@@ -61,20 +69,16 @@ class Roles:
 
 
 class Policy:
-    """A model with its rules.
+    """A compiled model with its rules. `name` is the name of the policy file, for error messages.
 
-    Args:
-        name: the name of the policy file, for errors.
-
-    Raises:
-        AuthzFileError: the expression of the model or a pattern in a rule is invalid.
+    Raises AuthzFileError if the model's expression or a pattern in a rule is invalid.
     """
 
-    def __init__(self, model: Model, rules: Rules, name: str) -> None:
+    def __init__(self, model: CasbinModel, rules: PolicyRules, name: str) -> None:
         self.rules = len(rules.rules)
         """The number of rules."""
         self.content = (model, rules)
-        """What the files say. Files with the same content make the same decisions."""
+        """The parsed files. Policies with equal content make the same decisions."""
         self._texts = (
             model.matcher,
             *(name for links in rules.links.values() for _, *link in links for name in link),
@@ -82,7 +86,8 @@ class Policy:
         self._effect = model.effect
         self._eft = model.rule.index("eft") if "eft" in model.rule else -1
         roles = {
-            kind: Roles((member, role) for _, member, role in links) for kind, links in rules.links.items()
+            kind: RoleHierarchy((member, role) for _, member, role in links)
+            for kind, links in rules.links.items()
         }
         try:
             self._matcher: Matcher = compile_matcher(
@@ -104,16 +109,16 @@ class Policy:
         self._index: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
         for _, rule in _by_priority(model, rules, name):
             self._index.setdefault(tuple(rule[index] for index in literal_rule), []).append(rule)
-        self._remembered = lru_cache(maxsize=_REMEMBERED)(self._decide)
+        self._decide_cached = lru_cache(maxsize=_CACHED_DECISIONS)(self._decide)
 
     def allows(self, client: str, resource: str, action: str) -> bool:
-        """Whether a client may perform an action on a resource."""
+        """Return whether a client may perform an action on a resource."""
         if len(resource) > MAX_RESOURCE or len(client) > MAX_RESOURCE:
             return False
-        return self._remembered((client, resource, action))
+        return self._decide_cached((client, resource, action))
 
     def mentions(self, action: str) -> bool:
-        """Whether a rule, a role or the model's expression names an action, also as a part of a pattern."""
+        """Return whether an action occurs in any rule, role or the matcher, even inside a pattern."""
         rules = (field for group in self._index.values() for rule in group for field in rule)
         return any(action in text for text in chain(self._texts, rules))
 
@@ -125,18 +130,18 @@ class Policy:
             if not matches(request, rule):
                 continue
             denies = eft >= 0 and rule[eft] == "deny"
-            if effect is Effect.FIRST:
+            if effect is PolicyEffect.FIRST:
                 return not denies
             if denies:
-                if effect is not Effect.ALLOW_OVERRIDES:
+                if effect is not PolicyEffect.ALLOW_OVERRIDES:
                     return False
             else:
                 allowed = True
-                if effect is Effect.ALLOW_OVERRIDES:
+                if effect is PolicyEffect.ALLOW_OVERRIDES:
                     return True
-        return allowed or effect is Effect.DENY_OVERRIDES
+        return allowed or effect is PolicyEffect.DENY_OVERRIDES
 
-    def _check_patterns(self, rules: Rules, name: str) -> None:
+    def _check_patterns(self, rules: PolicyRules, name: str) -> None:
         """Try every pattern once, so that an invalid one does not fail on a request."""
         where = ""
         try:
@@ -148,7 +153,7 @@ class Policy:
             raise AuthzFileError(f"{where} is no regular expression: {error}") from None
 
 
-def _by_priority(model: Model, rules: Rules, name: str) -> Sequence[tuple[int, tuple[str, ...]]]:
+def _by_priority(model: CasbinModel, rules: PolicyRules, name: str) -> Sequence[tuple[int, tuple[str, ...]]]:
     """Return the rules as Casbin orders them: by the number in the field `priority`, if there is one."""
     if "priority" not in model.rule:
         return rules.rules
@@ -160,10 +165,6 @@ def _by_priority(model: Model, rules: Rules, name: str) -> Sequence[tuple[int, t
 
 
 def load_policy(model: Path, policy: Path) -> Policy:
-    """Read both files. Blocks.
-
-    Raises:
-        AuthzFileError: a file is unreadable or invalid. The text has the file and the line.
-    """
+    """Read and compile both files. Blocks. Raises AuthzFileError if either is unreadable or invalid."""
     read = read_model(model)
     return Policy(read, read_rules(policy, read), str(policy))

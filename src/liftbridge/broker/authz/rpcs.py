@@ -1,12 +1,12 @@
-"""All RPCs for clients and operators: one entry for each, with the rights that a call needs.
+"""The table of all RPCs for clients and operators, with the permissions that each one needs.
 
-The handler is the method of the same name in `broker/api/client_servicer.py` or `cluster_servicer.py`. Tests
-compare the table with the `.proto` files, the Python client and docs/operations/security.md. CONTRIBUTING.md
-has the steps to add an RPC.
+The handler of an RPC is the method of the same name in one of the servicers in `broker/api`. Tests compare
+the table with the `.proto` files, the Python client and docs/operations/security.md. CONTRIBUTING.md lists
+the steps for adding an RPC.
 
-The actions have the names of the original server, so its policies mean the same here. The RPCs for operators
-exist only here: their actions have the names of the methods, and the resource is `*`, or the stream that is
-edited or purged. A method without an entry is denied to everybody while authorization is on, so a forgotten
+The actions have the same names as in the original server, so its policies keep their meaning. The RPCs for
+operators are new: their actions are generally named after the methods, and their resource is `*` or the
+affected stream. With authorization enabled, a method without an entry is denied to everyone, so forgetting
 one is safe.
 """
 
@@ -26,20 +26,21 @@ CLUSTER = "/liftbridge.cluster.Cluster/"
 QUEUE = "/liftbridge.queue.Queue/"
 
 
-# Made once for each field, as every call needs it.
+# Cache the getter of each field, since every call needs one.
 _reader = lru_cache(attrgetter)
 
 
 @dataclass(frozen=True)
-class Check:
-    """An action that a call needs, on the resource in `field` of its request, or on the fixed `resource`.
+class Permission:
+    """An action that a call needs permission for, on the resource in its request's `field` or
+    a fixed `resource`.
 
     Attributes:
         groups: whether it is checked only with `tls.client.authz.groups.enabled`. The original server does
             not check the RPCs of consumer groups.
-        if_given: whether it is needed only by requests that have a value in `field`.
-        subjects: whether `field` has a list of NATS subjects, and each needs the action.
-        only_with: another field. Only requests that have a value there need the action.
+        if_given: whether it is skipped when `field` is empty.
+        subjects: whether `field` is a list of NATS subjects, each of which is checked.
+        only_with: another field of the request. The check is skipped when that field is empty.
     """
 
     action: str
@@ -53,7 +54,7 @@ class Check:
     def resources_of(self, message: Any) -> Sequence[str]:
         """Return the resources on which a request needs the action."""
         if self.subjects:
-            # The handler refuses a request that has more.
+            # The handler refuses a request with more subjects, so the rest need no check.
             return list(islice(dict.fromkeys(_reader(self.field)(message)), MAX_SUBJECTS + 1))
         if self.only_with and not _reader(self.only_with)(message):
             return ()
@@ -61,29 +62,29 @@ class Check:
         return (resource,) if resource or not self.if_given else ()
 
     def resource_of(self, message: Any) -> str:
-        """Return the resource of a request."""
         return str(_reader(self.field)(message)) if self.field else self.resource
 
 
 @dataclass(frozen=True)
-class Rpc:
-    """What a method needs, and how it may be called.
+class RpcRule:
+    """The permissions that an RPC needs, and how they are checked.
 
     Attributes:
-        checks: all have to succeed.
-        per_message: whether the publish pipeline checks each message, and the call only needs a known client.
-        repeatable: whether clients may send a call again when its answer was lost.
-        first_message: whether the first of a stream of requests decides. The handler calls `admit_first`.
+        checks: the checks, all of which must pass.
+        per_message: whether the publish pipeline checks each message, so that the call itself only needs
+            an identified client.
+        repeatable: whether clients may retry the call when its response was lost.
+        first_message: whether a streaming call is authorized by its first request, with `admit_first`.
     """
 
-    checks: tuple[Check, ...]
+    checks: tuple[Permission, ...]
     per_message: bool = False
     repeatable: bool = True
     first_message: bool = False
 
-    def needs(self, message: Any) -> Sequence[tuple[Check, str]]:
+    def needs(self, message: Any) -> Sequence[tuple[Permission, str]]:
         """Return the checks that a request needs, each with its resource."""
-        if len(self.checks) == 1:  # as for a publish
+        if len(self.checks) == 1:  # fast path, for example for a publish
             (check,) = self.checks
             return ((check, check.resource_of(message)),)
         return [(check, resource) for check in self.checks for resource in check.resources_of(message)]
@@ -93,48 +94,48 @@ PUBLISH = "Publish"
 PUBLISH_TO_SUBJECT = "PublishToSubject"
 CREATE_STREAM = "CreateStream"
 RECORD_SUBJECT = "RecordSubject"
-"""Needed for each NATS subject that a stream gets, whose messages the client can then read. The original
-server has no such action."""
+"""The action needed for each NATS subject that a stream records, since the client can then read its messages.
+The original server has no such action."""
 
 
-def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> Check:
-    return Check(action, field=field, groups=True, if_given=if_given)
+def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> Permission:
+    return Permission(action, field=field, groups=True, if_given=if_given)
 
 
 API_RPCS = {
-    CREATE_STREAM: Rpc(
+    CREATE_STREAM: RpcRule(
         (
-            Check(CREATE_STREAM, field="name"),
-            Check(RECORD_SUBJECT, field="subject", if_given=True),
-            Check(RECORD_SUBJECT, field="moreSubjects", subjects=True),
+            Permission(CREATE_STREAM, field="name"),
+            Permission(RECORD_SUBJECT, field="subject", if_given=True),
+            Permission(RECORD_SUBJECT, field="moreSubjects", subjects=True),
         )
     ),
-    "DeleteStream": Rpc((Check("DeleteStream", field="name"),)),
-    "PauseStream": Rpc((Check("PauseStream", field="name"),)),
-    "SetStreamReadonly": Rpc((Check("SetStreamReadonly", field="name"),)),
-    # A subscription of a group can end that of another member.
-    "Subscribe": Rpc(
+    "DeleteStream": RpcRule((Permission("DeleteStream", field="name"),)),
+    "PauseStream": RpcRule((Permission("PauseStream", field="name"),)),
+    "SetStreamReadonly": RpcRule((Permission("SetStreamReadonly", field="name"),)),
+    # Subscribing as a group member can end the subscription of another member.
+    "Subscribe": RpcRule(
         (
-            Check("Subscribe", field="stream"),
+            Permission("Subscribe", field="stream"),
             _group("JoinConsumerGroup", "consumer.groupId", if_given=True),
         )
     ),
-    "FetchMetadata": Rpc((Check("FetchMetadata", resource="*"),)),
-    "FetchPartitionMetadata": Rpc((Check("FetchPartitionMetadata", field="stream"),)),
-    "Publish": Rpc((Check(PUBLISH, field="stream"),), per_message=True, repeatable=False),
-    "PublishAsync": Rpc((Check(PUBLISH, field="stream"),), per_message=True, repeatable=False),
-    PUBLISH_TO_SUBJECT: Rpc((Check(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False),
-    "SetCursor": Rpc((Check("SetCursor", field="stream"),)),
-    "FetchCursor": Rpc((Check("FetchCursor", field="stream"),)),
-    "JoinConsumerGroup": Rpc((_group("JoinConsumerGroup"),)),
-    "LeaveConsumerGroup": Rpc((_group("LeaveConsumerGroup"),)),
-    "FetchConsumerGroupAssignments": Rpc((_group("FetchConsumerGroupAssignments"),)),
-    "ReportConsumerGroupCoordinator": Rpc((_group("ReportConsumerGroupCoordinator"),)),
+    "FetchMetadata": RpcRule((Permission("FetchMetadata", resource="*"),)),
+    "FetchPartitionMetadata": RpcRule((Permission("FetchPartitionMetadata", field="stream"),)),
+    "Publish": RpcRule((Permission(PUBLISH, field="stream"),), per_message=True, repeatable=False),
+    "PublishAsync": RpcRule((Permission(PUBLISH, field="stream"),), per_message=True, repeatable=False),
+    PUBLISH_TO_SUBJECT: RpcRule((Permission(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False),
+    "SetCursor": RpcRule((Permission("SetCursor", field="stream"),)),
+    "FetchCursor": RpcRule((Permission("FetchCursor", field="stream"),)),
+    "JoinConsumerGroup": RpcRule((_group("JoinConsumerGroup"),)),
+    "LeaveConsumerGroup": RpcRule((_group("LeaveConsumerGroup"),)),
+    "FetchConsumerGroupAssignments": RpcRule((_group("FetchConsumerGroupAssignments"),)),
+    "ReportConsumerGroupCoordinator": RpcRule((_group("ReportConsumerGroupCoordinator"),)),
 }
 """The RPCs of `proto.API` by name. Health checks belong to another service, and everybody may call them."""
 
 CLUSTER_RPCS = {
-    method: Rpc((Check(method, resource="*"),))
+    method: RpcRule((Permission(method, resource="*"),))
     for method in (
         "Status",
         "DrainBroker",
@@ -153,62 +154,67 @@ CLUSTER_RPCS = {
         "BeginRestore",
         "RestoreMessages",
     )
-} | {method: Rpc((Check(method, field="stream"),)) for method in ("PurgeStream",)}
-CLUSTER_RPCS["DescribeReaders"] = Rpc((Check("DescribeReaders", field="stream"),))
-CLUSTER_RPCS["DeleteMessages"] = Rpc((Check("DeleteMessages", field="stream"),))
-CLUSTER_RPCS["ExplainMessage"] = Rpc(
-    (Check("ExplainMessage", field="stream"), Check("Subscribe", field="stream", only_with="resume"))
-)
-# These two need no rights of their own, so a policy that allowed a restore without them still does.
-CLUSTER_RPCS["PlanRestore"] = Rpc(
+} | {
+    method: RpcRule((Permission(method, field="stream"),))
+    for method in ("PurgeStream", "DescribeReaders", "DeleteMessages", "PromoteMirror")
+}
+CLUSTER_RPCS["ExplainMessage"] = RpcRule(
     (
-        Check("BeginRestore", resource="*"),
-        Check("RestoreMessages", resource="*"),
-        Check("Subscribe", field="stream"),
-        Check("SetStreamReadonly", field="stream"),
-        Check("SetCursor", field="stream", only_with="has_cursors"),
+        Permission("ExplainMessage", field="stream"),
+        Permission("Subscribe", field="stream", only_with="resume"),
     )
 )
-CLUSTER_RPCS["RestoreState"] = Rpc((Check("RestoreMessages", resource="*"),))
-# New subjects need the rights to create the stream with them, also under a policy without RecordSubject.
-CLUSTER_RPCS["EditStream"] = Rpc(
+# These two have no actions of their own, so that policies written before they existed still allow a restore.
+CLUSTER_RPCS["PlanRestore"] = RpcRule(
     (
-        Check("EditStream", field="stream"),
-        Check(CREATE_STREAM, field="stream", only_with="add_subjects"),
-        Check(RECORD_SUBJECT, field="add_subjects", subjects=True),
+        Permission("BeginRestore", resource="*"),
+        Permission("RestoreMessages", resource="*"),
+        Permission("Subscribe", field="stream"),
+        Permission("SetStreamReadonly", field="stream"),
+        Permission("SetCursor", field="stream", only_with="has_cursors"),
+    )
+)
+CLUSTER_RPCS["RestoreState"] = RpcRule((Permission("RestoreMessages", resource="*"),))
+# Adding subjects needs the same permissions as creating the stream with them, even under a policy
+# without RecordSubject.
+CLUSTER_RPCS["EditStream"] = RpcRule(
+    (
+        Permission("EditStream", field="stream"),
+        Permission(CREATE_STREAM, field="stream", only_with="add_subjects"),
+        Permission(RECORD_SUBJECT, field="add_subjects", subjects=True),
+    )
+)
+# The servers' login at a source can read streams that the client cannot, so each source needs a permission.
+CLUSTER_RPCS["CreateMirror"] = RpcRule(
+    (
+        Permission("CreateMirror", field="source"),
+        Permission(CREATE_STREAM, field="stream"),
+        Permission(RECORD_SUBJECT, field="subject", if_given=True),
     )
 )
 
 
-def _worker(prefix: str = "") -> tuple[Check, ...]:
-    """A worker needs what a member of a consumer group needs."""
+def _worker(prefix: str = "") -> tuple[Permission, ...]:
+    """Return the checks for a queue worker, which are those for a member of a consumer group."""
     stream = f"{prefix}stream"
     group = _group("JoinConsumerGroup", f"{prefix}group")
-    return Check("Subscribe", field=stream), Check("SetCursor", field=stream), group
+    return Permission("Subscribe", field=stream), Permission("SetCursor", field=stream), group
 
 
 QUEUE_RPCS = {
-    "Work": Rpc(_worker("open."), first_message=True),
-    "Extend": Rpc(_worker()),
-    "ListQueues": Rpc((Check("DescribeQueues", resource="*"),)),
-    "DescribeQueues": Rpc((Check("DescribeQueues", resource="*"),)),
-    "RetryDeadJobs": Rpc((Check("RetryDeadJobs", field="stream"),)),
-    "PurgeQueue": Rpc((Check("PurgeQueue", field="stream"),)),
-    "ListDeadJobs": Rpc((Check("Subscribe", field="stream"),)),  # reasons often quote the job
-    "RetryJob": Rpc((Check("RetryDeadJobs", field="stream"),)),
-    "DropJob": Rpc((Check("PurgeQueue", field="stream"),)),
-    "SetQueuePaused": Rpc((Check("SetQueuePaused", field="stream"),)),
-    "SeekQueue": Rpc((Check("SeekQueue", field="stream"),)),
+    "Work": RpcRule(_worker("open."), first_message=True),
+    "Extend": RpcRule(_worker()),
+    "ListQueues": RpcRule((Permission("DescribeQueues", resource="*"),)),
+    "DescribeQueues": RpcRule((Permission("DescribeQueues", resource="*"),)),
+    "RetryDeadJobs": RpcRule((Permission("RetryDeadJobs", field="stream"),)),
+    "PurgeQueue": RpcRule((Permission("PurgeQueue", field="stream"),)),
+    # Failure reasons often quote the job, so listing them needs the permission to read the stream.
+    "ListDeadJobs": RpcRule((Permission("Subscribe", field="stream"),)),
+    "RetryJob": RpcRule((Permission("RetryDeadJobs", field="stream"),)),
+    "DropJob": RpcRule((Permission("PurgeQueue", field="stream"),)),
+    "SetQueuePaused": RpcRule((Permission("SetQueuePaused", field="stream"),)),
+    "SeekQueue": RpcRule((Permission("SeekQueue", field="stream"),)),
 }
-# The login of the servers can read streams that the client cannot, so each source needs a right.
-CLUSTER_RPCS["CreateMirror"] = Rpc(
-    (
-        Check("CreateMirror", field="source"),
-        Check(CREATE_STREAM, field="stream"),
-        Check(RECORD_SUBJECT, field="subject", if_given=True),
-    )
-)
-CLUSTER_RPCS["PromoteMirror"] = Rpc((Check("PromoteMirror", field="stream"),))
 
 RPCS = {
     service + method: rpc

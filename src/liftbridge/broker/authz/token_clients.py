@@ -1,16 +1,16 @@
 """Identifies clients by the token or password in the `authorization` metadata of their calls.
 
-A known token costs a dictionary lookup for each call. A new one costs one SHA-256. A new password costs
-scrypt in a worker thread, while its call waits; all other calls go on.
+A known token costs one dictionary lookup per call, and a new one costs one SHA-256. A new password costs one
+scrypt computation in a worker thread; its call waits, but all other calls continue.
 
-The lookup does not help to guess a secret: Python hashes the text with a random key, and compares texts only
-if their hashes are equal. Hashes of secrets are compared in constant time.
+The timing of the lookup does not help to guess a secret: Python hashes strings with a random key, and
+compares them only if their hashes are equal. Digests of secrets are compared in constant time.
 
 Invariants:
-- One password is checked at a time, and few wait. What was wrong is remembered, so that a client that tries
-  the same one again and again costs nothing.
-- A token that expires, or that a new file does not have, identifies nobody from then on.
-- Secrets are in no log line and no error.
+- One password is verified at a time, and only a few may wait. Wrong credentials are cached, so a client that
+  keeps retrying them costs nothing.
+- A token identifies nobody once it has expired or was removed from the file.
+- Secrets never appear in log lines or errors.
 
 Tests: tests/broker/authz/test_authz_token_clients.py, tests/system/server/test_server_tokens.py.
 """
@@ -32,31 +32,27 @@ from liftbridge.protocol.credentials import HEADER, MAX_CHARACTERS
 from liftbridge.protocol.token_file import NEVER, Entry, digest_of, read
 
 _SCHEME = "Bearer "
-# The most wrong tokens that are remembered.
+# The maximum number of wrong credentials that are cached.
 _REMEMBERED = 4096
-# How many passwords may wait for their check, in total and from one address.
-_MOST_WAITING = 32
-_MOST_OF_ADDRESS = 4
+# How many passwords may wait for verification, in total and from one address.
+_MAX_WAITING = 32
+_MAX_WAITING_PER_ADDRESS = 4
 _INDEX_BYTES = 8
-_MOST_CHARACTERS = len(_SCHEME) + MAX_CHARACTERS
+_MAX_HEADER_CHARACTERS = len(_SCHEME) + MAX_CHARACTERS
 
 WRONG = "the token is wrong, has expired or was revoked"
 
 
-class TokenClients:
-    """The clients of a file of tokens.
-
-    Raises:
-        TokenFileError: the file cannot be used.
-    """
+class TokenAuthenticator:
+    """The authenticator for the entries of a token file. Raises TokenFileError if it is unusable."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._limiter = trio.CapacityLimiter(1)
         self._checks: dict[str, trio.Event] = {}
         self._checks_of: Counter[str] = Counter()
-        self._known: dict[str, Entry] = {}  # by canonical metadata, so at most one for each entry
-        # Computing scrypt for unknown names too keeps secret which names have a password.
+        self._known: dict[str, Entry] = {}  # keyed by the canonical header, so each entry occurs at most once
+        # Run scrypt for unknown names too, so that timing does not reveal which names have a password.
         self._decoy = Entry("", NEVER, salt=secrets.token_bytes(16), key=secrets.token_bytes(32))
         self._use(read(path))
 
@@ -78,11 +74,11 @@ class TokenClients:
         return len(self._entries)
 
     async def reload(self) -> None:
-        """Read the file again. Raises TokenFileError, and the old entries stay in force."""
+        """Reload the file. If that raises TokenFileError, the old entries stay in force."""
         self._use(await trio.to_thread.run_sync(read, self._path))
 
     def pass_expiry(self) -> bool:
-        """Whether an entry has expired since the last call."""
+        """Return whether an entry has expired since the previous call."""
         if time.time() < self.next_expiry:
             return False
         self.next_expiry = self._following_expiry()
@@ -93,8 +89,7 @@ class TokenClients:
         return min((entry.expires for entry in self._entries if entry.expires > now), default=NEVER)
 
     def name_of(self, context: CallContext) -> str | None:
-        """Return the name of a caller that was identified before. Empty if its token is not valid any more,
-        None if the call has none."""
+        """Return an already identified caller's name: "" for an invalid token, None without one."""
         text = _authorization(context)
         if text is None:
             return None
@@ -113,7 +108,7 @@ class TokenClients:
             return name
         text = _canonical(_authorization(context) or "")
         secret = text[len(_SCHEME) :]
-        if not secret or len(text) > _MOST_CHARACTERS:
+        if not secret or len(text) > _MAX_HEADER_CHARACTERS:
             raise rpc_error(
                 StatusCode.UNAUTHENTICATED, f"the metadata `{HEADER}` is not `Bearer` followed by a token"
             )
@@ -130,12 +125,12 @@ class TokenClients:
         raise rpc_error(StatusCode.UNAUTHENTICATED, WRONG)
 
     async def _check(self, text: str, secret: str, address: str) -> None:
-        """Check a password, and remember the result. Calls with the same one share the check."""
+        """Verify a password and cache the result. Concurrent calls with the same password share one check."""
         running = self._checks.get(text)
         if running is not None:
             await running.wait()
             return
-        if len(self._checks) >= _MOST_WAITING or self._checks_of[address] >= _MOST_OF_ADDRESS:
+        if len(self._checks) >= _MAX_WAITING or self._checks_of[address] >= _MAX_WAITING_PER_ADDRESS:
             reason = "too many passwords are being checked; try again in a moment"
             raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, reason)
         done = self._checks[text] = trio.Event()
@@ -145,7 +140,8 @@ class TokenClients:
             now = time.time()
             entries = [entry for entry in self._passwords.get(name, ()) if entry.expires > now]
             for entry in entries or [self._decoy]:
-                # A client that goes away must not leave a thread behind that nobody counts.
+                # The thread is not abandoned on cancellation, so a client that disconnects cannot bypass
+                # the limit.
                 same = await trio.to_thread.run_sync(entry.has_password, password, limiter=self._limiter)
                 if same and entry in self._entries:  # it may have been revoked meanwhile
                     self._known[text] = entry
@@ -165,8 +161,7 @@ class TokenClients:
 
 
 def _canonical(text: str) -> str:
-    """Return the metadata as most clients write them: the scheme may be in any case, with more blanks behind.
-    Empty for another scheme."""
+    """Normalize the case and spacing of a `Bearer` authorization header. Returns "" for any other scheme."""
     scheme, secret = text[: len(_SCHEME)], text[len(_SCHEME) :]
     return _SCHEME + secret.strip(" ") if scheme.lower() == _SCHEME.lower() else ""
 

@@ -1,13 +1,13 @@
-"""Carries the identity of a client from the forwarding server to the responsible one.
+"""Passes the identity of a client from the forwarding server to the responsible one.
 
-A forwarded call has the client's token, which the responsible server verifies as usual. The address and the
-certificate of the client belong to a connection, so the forwarding server states them in the metadata
-`liftbridge-forwarded`. Such a statement counts only together with the key of the receiving server. That key
-is random for each process, and other servers get it over their control links, which are authenticated.
+A forwarded call carries the client's token, which the responsible server verifies as usual. The client's
+address and certificate belong to its connection, so the forwarding server states them in the metadata
+`liftbridge-forwarded`. This statement is trusted only if it includes the receiving server's key. The key is
+random for each process, and other servers fetch it over their authenticated control links.
 
 Invariants:
-- A statement without the right key changes no identity.
-- A call with the metadata is never forwarded again, with or without the key.
+- A statement without the correct key has no effect on the caller's identity.
+- A call that has this metadata is never forwarded again, whether or not the key is correct.
 
 Tests: tests/system/clustering/test_forwarding_secured.py.
 """
@@ -33,7 +33,7 @@ _MAX_AGENT_CHARACTERS = 200
 
 
 def metadata_value(context: CallContext, name: str) -> str | None:
-    """Return the first value of a call's metadata with a name, or None."""
+    """Return the first value for a name in a call's metadata, or None."""
     for key, value in context.metadata:
         if key == name:
             return str(value)
@@ -41,18 +41,18 @@ def metadata_value(context: CallContext, name: str) -> str | None:
 
 
 def is_go_program(context: CallContext) -> bool:
-    """Whether a client uses grpc-go, as go-liftbridge does."""
+    """Return whether the client uses grpc-go, as go-liftbridge does."""
     return "grpc-go" in (metadata_value(context, USER_AGENT) or "")
 
 
 def is_python_client(context: CallContext) -> bool:
-    """Whether a client is `liftbridge.client`, of any release."""
+    """Return whether the client is any release of `liftbridge.client`."""
     return (metadata_value(context, USER_AGENT) or "").startswith("liftbridge-python")
 
 
 def forwarded_metadata(context: CallContext, key: str) -> dict[str, str]:
     """Return the metadata with which to forward a call to the server that has `key`."""
-    # Of several values with one name, handlers use the first.
+    # Handlers use the first of several values with the same name.
     passed = {
         name: value
         for name, value in reversed(context.metadata)
@@ -64,18 +64,18 @@ def forwarded_metadata(context: CallContext, key: str) -> dict[str, str]:
     return passed
 
 
-class Callers:
-    """Finds the clients behind the calls that other servers forward to this one."""
+class ForwardedIdentityVerifier:
+    """The verifier of the client identities in calls that other servers forward to this one."""
 
     def __init__(self) -> None:
         self._key = secrets.token_hex(32).encode()
 
     async def answer_key(self, payload: bytes) -> bytes:
-        """Answer the request `GET_KEY` of another server."""
+        """Return this server's key to another server."""
         return self._key
 
     def guard(self, admit: Guard) -> Guard:
-        """Return a guard that lets `admit` judge the client of each call, and not a forwarding server."""
+        """Wrap the guard `admit` so that it checks the original client instead of the forwarding server."""
         return lambda context, message, end: admit(self.original(context), message, end)
 
     def original(self, context: CallContext) -> CallContext:

@@ -1,4 +1,4 @@
-"""The error with which a handler says that another server has to answer its call.
+"""The error with which a handler signals that another server has to serve its call.
 
 Tests: tests/system/clustering/test_forwarded_calls.py.
 """
@@ -10,13 +10,11 @@ from liftbridge.protocol.reasons import LED_ELSEWHERE, Reason
 
 
 class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped
-    """This server cannot serve a call, and has done nothing that forbids repeating it at another one.
+    """This server cannot serve the call, and has done nothing that prevents repeating it elsewhere.
 
-    The client gets FAILED_PRECONDITION if the call is not forwarded.
-
-    Attributes:
-        server: the id of the responsible server according to the local metadata. It is empty during an
-            election, and may name this server while that is not ready.
+    The client gets FAILED_PRECONDITION if the call is not forwarded. `server` is the id of the responsible
+    server according to the local metadata. It is empty during an election, and may be this server's own id
+    while it is not ready.
     """
 
     def __init__(self, server: str, text: str, reason: str = "") -> None:
@@ -25,5 +23,5 @@ class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is u
 
 
 def not_leader(leader: str, explanation: str) -> NotResponsibleError:
-    """Return the error for a partition that this server does not lead. Clients compare the first words."""
+    """Return the error for a partition that this server does not lead. Clients match its first words."""
     return NotResponsibleError(leader, f"{LED_ELSEWHERE}: {explanation}", Reason.NOT_LEADER)

@@ -1,12 +1,12 @@
 """Serves a call here if possible, and otherwise relays it to the responsible server.
 
-Responses are relayed as whole buffers and are never decoded. The next buffer is taken only when the client
-has accepted the last one, so back-pressure reaches the responsible server. The deadline is passed on, and a
-call that the client cancels is cancelled there too.
+Responses are relayed as whole buffers and are never decoded. The next buffer is read only when the client
+has accepted the previous one, so back-pressure reaches the responsible server. Deadlines and
+cancellations are propagated.
 
-Until the first response, a change of the leader is hidden from the client: the call is repeated here or at
-the next leader for as long as an election may take. Later, the call ends with UNAVAILABLE, as it does on a
-direct connection, and the client continues at its own position.
+Until the first response, a leader change is hidden from the client: the call is retried, locally or at the
+next leader, for as long as an election may take. After that, the call ends with UNAVAILABLE, as it would on a
+direct connection, and the client resumes from its own position.
 
 Invariants:
 - A forwarded call is never forwarded again, and is not repeated by the server that receives it.
@@ -28,11 +28,11 @@ from google.protobuf.message import Message
 
 from liftbridge.broker.authz.access import Access
 from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.forwarding.callers import FORWARDED, Callers, metadata_value
+from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
 from liftbridge.broker.forwarding.errors import NotResponsibleError
-from liftbridge.broker.forwarding.go_subscriptions import GoSubscriptions
-from liftbridge.broker.forwarding.redirects import Redirects
-from liftbridge.broker.forwarding.upstreams import Upstreams
+from liftbridge.broker.forwarding.go_subscriptions import GoSubscriptionTracker
+from liftbridge.broker.forwarding.redirects import RedirectPolicy
+from liftbridge.broker.forwarding.upstreams import UpstreamPool
 from liftbridge.broker.parts import Parts
 from liftbridge.client._connections.connection import Call
 from liftbridge.client._connections.relays import UNREACHABLE
@@ -43,11 +43,13 @@ from liftbridge.net.rpc import Metadata as CallMetadata
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.backoff import Backoff
 from liftbridge.util.prometheus import Families
 
 FIRST_BACKOFF, MAX_BACKOFF = 0.02, 0.5
-# The part of a client's timeout that may be spent waiting for a leader. The rest is for reporting the cause.
-WAITING_SHARE = 0.8
+# The fraction of a client's timeout that may be spent waiting for a leader. The rest leaves time to report
+# the error.
+LEADER_WAIT_FRACTION = 0.8
 _LARGEST_MESSAGE = (1 << 32) - 1
 
 T = TypeVar("T")
@@ -55,24 +57,31 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message]])
 
 
 class Forwarder:
-    """See the module. The methods raise RpcFailedError, and the errors of the local handler."""
+    """The dispatcher that serves a call locally or relays it to the responsible server.
+
+    `servers_at` returns the servers that are advertised under an address. Methods raise RpcFailedError and
+    the errors of the local handler.
+    """
 
     def __init__(
-        self, parts: Parts, tasks: trio.Nursery, callers: Callers, servers_at: Callable[[str], set[str]]
+        self,
+        parts: Parts,
+        tasks: trio.Nursery,
+        callers: ForwardedIdentityVerifier,
+        servers_at: Callable[[str], set[str]],
     ) -> None:
-        """`servers_at` returns the servers for which an authority is advertised."""
         self._broker = parts[Metadata].controller.broker
         self._callers = callers
-        self.upstreams = Upstreams(parts, tasks)
-        self.redirects = Redirects(self._broker, servers_at)
-        self.go_subscriptions = GoSubscriptions(parts[Metadata].cluster, servers_at)
+        self.upstreams = UpstreamPool(parts, tasks)
+        self.redirects = RedirectPolicy(self._broker, servers_at)
+        self.go_subscriptions = GoSubscriptionTracker(parts[Metadata].cluster, servers_at)
         self._state = parts[Metadata].controller.state
         self._authorizes = parts[Access].authorizer is not None
         self._election_seconds = 2 * parts[Metadata].cluster.timeouts.session
         self._total = self._running = 0
 
     def identify(self, request: Request) -> CallContext:
-        """Give a call that another server has forwarded the context of its client. Returns the context."""
+        """Replace the context of a forwarded call with that of its original client, and return it."""
         request.context = self._callers.original(request.context)
         return request.context
 
@@ -88,7 +97,7 @@ class Forwarder:
     async def subscription(
         self, request: Request, message: Message, local: Callable[[], Awaitable[None]], partition: Hashable
     ) -> None:
-        """Let `local` send the responses of a subscription to a partition, or relay them."""
+        """Serve a subscription with `local`, or relay it from the responsible server."""
 
         async def relay(call: Call) -> None:
             with self.go_subscriptions.forwarding(request):
@@ -105,7 +114,7 @@ class Forwarder:
         later: AsyncIterator[Frames],
         local: Callable[[], Awaitable[None]],
     ) -> None:
-        """Do the same for a stream of requests. `local` reads `later` only if it serves the call."""
+        """Serve or relay a bidirectional call. `local` must read `later` only if it does serve the call."""
         await self._serve(request, local, partial(_relay_bidirectional, request, first, later))
 
     async def _serve(
@@ -118,7 +127,7 @@ class Forwarder:
         waits: bool = True,
     ) -> T | Frames:
         context = self.identify(request)
-        backoff, began = FIRST_BACKOFF, trio.current_time()
+        backoff, began = Backoff(FIRST_BACKOFF, MAX_BACKOFF), trio.current_time()
         while True:
             try:
                 return await local()
@@ -135,23 +144,23 @@ class Forwarder:
                     failure = self._status_of(error, refusal.server)
                     if request.outlet.responding or not _is_temporary(error):
                         raise failure from error
-            if not waits or trio.current_time() + backoff > began + self._patience(context, began):
+            delay = backoff.next_delay()
+            if not waits or trio.current_time() + delay > began + self._leader_timeout(context, began):
                 raise failure
-            await trio.sleep(backoff)
-            backoff = min(2 * backoff, MAX_BACKOFF)
+            await trio.sleep(delay)
 
     def _may_forward(self, context: CallContext, server: str) -> bool:
         if metadata_value(context, FORWARDED) is not None or len(self._state.brokers) == 1:
             return False
-        # A server of an earlier release would judge the call by the certificate of this server.
+        # A server of an earlier release would authorize the call by this server's certificate.
         needs_certificate = self._authorizes and metadata_value(context, AUTHORIZATION) is None
         return not (server and needs_certificate) or self.upstreams.accepts_identity(server)
 
-    def _patience(self, context: CallContext, began: float) -> float:
-        """Return for how many seconds a call may wait for a leader."""
+    def _leader_timeout(self, context: CallContext, began: float) -> float:
+        """Return how many seconds a call may wait for a leader."""
         if metadata_value(context, UNREACHABLE) is not None:
             return 0.0  # the client retries by itself, and may be able to reach the server when it is back
-        return min(self._election_seconds, WAITING_SHARE * (context.deadline - began))
+        return min(self._election_seconds, LEADER_WAIT_FRACTION * (context.deadline - began))
 
     async def _forward(self, server: str, context: CallContext, relay: Callable[[Call], Awaitable[T]]) -> T:
         async with self.upstreams.call(server, context) as call:
@@ -163,21 +172,20 @@ class Forwarder:
                 self._running -= 1
 
     def _status_of(self, error: RpcError, server: str) -> RpcFailedError:
-        """Return the client's status for the end of a forwarded call."""
+        """Convert the error of a forwarded call to the status for the client."""
         code, text = StatusCode(error.code.value), error.message
         if code is StatusCode.UNAVAILABLE:
             text = f"{text} (server {self._broker} forwards this call to server {server})"
         return rpc_error(code, text, error.reason)
 
     def add_metrics(self, found: Families) -> None:
-        """Add the numbers of forwarded calls."""
         text = "Calls of clients that were forwarded to another server."
         found.counter("grpc_forwarded_calls_total", text, self._total)
-        found.gauge("grpc_forwarded_calls", "Those of them that are open.", self._running)
+        found.gauge("grpc_forwarded_calls", "Forwarded calls that are open.", self._running)
 
 
 def forwarded(handler: Handler) -> Handler:
-    """Run a unary handler through `Forwarder.unary`. Its servicer needs the attribute `forwarder`."""
+    """Decorate a unary handler to run through `Forwarder.unary`. The servicer must have a `forwarder`."""
 
     @wraps(handler)
     async def serve(servicer: Any, input_message: Message, request: Request) -> Message | Frames:
@@ -189,12 +197,12 @@ def forwarded(handler: Handler) -> Handler:
 
 
 def _is_temporary(error: RpcError) -> bool:
-    """Whether a call may succeed when the servers agree on a leader that runs."""
+    """Return whether a failed call may succeed once the servers agree on a live leader."""
     return error.code.name == StatusCode.UNAVAILABLE.name or error.reason == Reason.NOT_LEADER
 
 
 def _own_metadata(headers: Mapping[str, str]) -> CallMetadata:
-    """Return what a handler has added to the headers or trailers of its response."""
+    """Return the headers or trailers of a response that a Liftbridge handler has set."""
     return tuple((name, value) for name, value in headers.items() if name.startswith("liftbridge-"))
 
 
@@ -226,14 +234,14 @@ async def _relay_bidirectional(
 
 
 async def _relay_requests(requests: AsyncIterator[Frames], call: Call) -> None:
-    with suppress(RpcError):  # the receiving side gets it too, after the last responses
+    with suppress(RpcError):  # `_relay_responses` gets the same error after the last response
         async for frames in requests:
             await call.send(memoryview(frames.data))
         await call.send(b"", last=True)
 
 
 async def _relay_responses(request: Request, call: Call, received: bytearray) -> None:
-    """Send the responses of a call, which begin with `received`, until it ends. Raises RpcError."""
+    """Relay the responses of a call, starting with the bytes in `received`. Raises RpcError."""
     request.begin_response(_own_metadata(call.leading))
     pending = received
     while received:

@@ -1,16 +1,16 @@
 """Keeps the subscriptions of go-liftbridge from ending silently when a server stops.
 
-That client subscribes again after UNAVAILABLE, but it ends a subscription without telling the application if
-it closes the connection itself. It does so on two occasions, and the subscriptions that they would hit are
-therefore ended with UNAVAILABLE beforehand:
+That client resubscribes after UNAVAILABLE, but if it closes the connection itself, its subscriptions end
+without notice to the application. It does so in two situations, and the affected subscriptions are therefore
+ended with UNAVAILABLE beforehand:
 
-- A server leaves the metadata. Its own subscriptions have moved with the leaderships by then, but those that
-  it forwards have not.
-- Its `PublishAsync` call ends. A proxy that routes each call separately may have put the subscriptions of
-  that connection on any server, so all servers end those that came through a shared address. New ones wait
-  until the client has replaced the connection.
+- A server disappears from the metadata. By then its own subscriptions have moved with the leaderships, but
+  those that it forwards have not.
+- The client's `PublishAsync` call ends. A proxy that routes each call separately may have placed that
+  connection's subscriptions on any server, so all servers end the subscriptions that arrived through a shared
+  address. New ones are held until the client has replaced the connection.
 
-The client cannot be told from other Go programs, which get the same treatment.
+go-liftbridge cannot be distinguished from other Go programs, which get the same treatment.
 
 Tests: tests/system/clustering/test_forwarded_calls.py.
 """
@@ -29,33 +29,34 @@ from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.net.rpc import Request, Status, StatusCode, rpc_error
 
 INTERRUPT = "forwarding.interrupt"
-# The timeout for the other servers, and the part of it in which the statuses travel to the clients.
-INTERRUPT_SECONDS, DELIVERY_SECONDS = 0.7, 0.2
-# How long new subscriptions wait. A server that stops needs up to a second to end its PublishAsync calls.
+# The timeout for the request to other servers, and the part of it allowed for the statuses to reach
+# the clients.
+INTERRUPT_TIMEOUT, STATUS_DELIVERY_TIME = 0.7, 0.2
+# How long new subscriptions are held. A stopping server needs up to a second to end its PublishAsync calls.
 HOLD_SECONDS = 2.0
 
 _STOPPING = "a server is shutting down; subscribe again"
 
 
-class GoSubscriptions:
-    """See the module.
+class GoSubscriptionTracker:
+    """The registry of Go clients' subscriptions that must be interrupted before a server stops.
 
-    Args:
-        servers_at: returns the servers for which an authority is advertised.
+    `servers_at` returns the servers that are advertised under an address.
     """
 
     def __init__(self, cluster: Cluster, servers_at: Callable[[str], Collection[str]]) -> None:
         self._cluster = cluster
         self._servers_at = servers_at
         self._shared: set[Request] = set()
-        self._forwarded: set[Request] = set()  # those at this server's own address
+        # Forwarded subscriptions that came through this server's own address.
+        self._forwarded: set[Request] = set()
         self._held_until = 0.0
         self._stopping = False
         cluster.answers[INTERRUPT] = self._interrupt_shared
 
     @asynccontextmanager
     async def serving(self, request: Request) -> AsyncIterator[None]:
-        """Run a subscription, wherever it is served."""
+        """Track a subscription that came through a shared address, whether it is served or forwarded."""
         if self._servers_dialled(request) > 1:
             while trio.current_time() < self._held_until:  # noqa: ASYNC110  # the time may be extended
                 await trio.sleep_until(self._held_until)
@@ -67,7 +68,7 @@ class GoSubscriptions:
 
     @contextmanager
     def forwarding(self, request: Request) -> Iterator[None]:
-        """Forward a subscription. Raises RpcFailedError UNAVAILABLE."""
+        """Track a subscription while it is forwarded. Raises UNAVAILABLE if the server is stopping."""
         if self._servers_dialled(request) == 1:
             if self._stopping:
                 raise rpc_error(StatusCode.UNAVAILABLE, _STOPPING)
@@ -78,25 +79,25 @@ class GoSubscriptions:
             self._forwarded.discard(request)
 
     def _servers_dialled(self, request: Request) -> int:
-        """Return how many servers have the address that a Go program has dialled; 0 for other clients."""
+        """Return how many servers share the address that a Go client dialled, or 0 for other clients."""
         context = request.context
         if not is_go_program(context) or metadata_value(context, FORWARDED) is not None:
             return 0
         return len(self._servers_at(context.authority))
 
     def before_leaving(self) -> None:
-        """Call this before the server leaves the metadata."""
+        """Interrupt the forwarded subscriptions. Call this before the server leaves the metadata."""
         self._stopping = True
         _interrupt(self._forwarded)
 
     async def before_ending_publishers(self) -> None:
-        """Call this before the server ends its `PublishAsync` calls."""
+        """Interrupt Go subscriptions on all servers. Call this before ending `PublishAsync` calls."""
 
         async def ask(server: str) -> None:
-            with suppress(NoAnswerError):  # it has gone, or it is of a release that does not forward
+            with suppress(NoAnswerError):  # the server is down, or too old to forward calls
                 await self._cluster.ask_broker(server, INTERRUPT, b"")
 
-        with trio.move_on_after(INTERRUPT_SECONDS):
+        with trio.move_on_after(INTERRUPT_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for server in self._cluster.peers.linked:
                     nursery.start_soon(ask, server)
@@ -107,7 +108,7 @@ class GoSubscriptions:
         self._held_until = max(self._held_until, trio.current_time() + HOLD_SECONDS)
         if self._shared:
             _interrupt(self._shared)
-            await trio.sleep(DELIVERY_SECONDS)
+            await trio.sleep(STATUS_DELIVERY_TIME)
         return b""
 
 

@@ -1,14 +1,14 @@
-"""Decides which clients are sent to the responsible server, instead of having their calls forwarded.
+"""Decides which clients are redirected to the responsible server instead of having their calls forwarded.
 
-Clients that look up leaders refresh their metadata only after a refusal. If every call were forwarded, such a
-client would stay with a former leader for ever, and pay for the extra hop. So a client is refused if it is
-known to route by itself and has evidently reached this server by its own advertised address:
+Clients that look up leaders refresh their metadata only after an error. If every call were forwarded, such a
+client would stay with a former leader forever and pay for the extra hop. A call is therefore refused if its
+client is known to do its own routing and has reached this server at the server's own advertised address:
 
-- The Python client of every release, which is recognized by its user agent. When it cannot reach a server, it
-  names that one in the metadata `liftbridge-unreachable`, and only calls for that server are forwarded.
-- go-liftbridge has the user agent of any Go program. It is refused only once, when it returns directly after
-  a subscription was ended here by a change of the leader. The status is UNAVAILABLE, which a generated stub
-  has just had to handle as well.
+- Every release of the Python client is recognized by its user agent. When it cannot reach a server, it names
+  that server in the metadata `liftbridge-unreachable`, and only calls for that server are forwarded.
+- go-liftbridge has the same user agent as any Go program. It is refused only once, when it resubscribes right
+  after a leader change ended its subscription here. The status is UNAVAILABLE, which a plain generated stub
+  has just had to handle anyway.
 
 Tests: tests/system/clustering/test_forwarded_calls.py, tests/client/test_client_one_address.py.
 """
@@ -25,22 +25,21 @@ from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.net.rpc import CallContext, StatusCode, rpc_error
 
-# How long an interrupted subscription is remembered. go-liftbridge returns at once.
-RETURN_SECONDS = 5.0
+# How long an interrupted subscription is remembered. go-liftbridge resubscribes immediately.
+RESUBSCRIBE_WINDOW = 5.0
 
 
-class Redirects:
-    """See the module.
+class RedirectPolicy:
+    """The policy that decides whether a client is redirected instead of having its call forwarded.
 
-    Args:
-        broker: the id of this server.
-        servers_at: returns the servers for which an authority is advertised.
+    `broker` is this server's id, and `servers_at` returns the servers that are advertised under an address.
     """
 
     def __init__(self, broker: str, servers_at: Callable[[str], set[str]]) -> None:
         self._broker = broker
         self._servers_at = servers_at
-        self._interrupted: OrderedDict[tuple[str, Hashable], float] = OrderedDict()  # with their expiry
+        # The values are expiry times.
+        self._interrupted: OrderedDict[tuple[str, Hashable], float] = OrderedDict()
 
     def note_interruption(self, context: CallContext, partition: Hashable) -> None:
         """Remember a subscription that has ended because this server no longer leads its partition."""
@@ -49,13 +48,13 @@ class Redirects:
         now = trio.current_time()
         while self._interrupted and next(iter(self._interrupted.values())) < now:
             self._interrupted.popitem(last=False)
-        self._interrupted[context.peer, partition] = now + RETURN_SECONDS
+        self._interrupted[context.peer, partition] = now + RESUBSCRIBE_WINDOW
         self._interrupted.move_to_end((context.peer, partition))
 
     def check(self, context: CallContext, refusal: NotResponsibleError, partition: Hashable = None) -> None:
-        """Raise the status for a client that should call the responsible server itself.
+        """Raise an error if the client should call the responsible server itself.
 
-        `partition` is that of a subscription, and None for other calls.
+        `partition` is given for subscriptions only.
         """
         unreachable = metadata_value(context, UNREACHABLE)
         if unreachable is not None:

@@ -4,8 +4,8 @@ They are ordinary client connections, opened on demand and shared by the calls o
 each call its own window, so a client that does not read stalls only its own call. They are separate from the
 links of `broker/peers`, so that readers delay neither consensus nor replication.
 
-Invariant: a connection carries calls only after the handshake of `broker/peers` has shown that the expected
-server of this cluster is at its other end. So no token or key is sent to anybody else.
+Invariant: a connection carries calls only after the handshake of `broker/peers` has verified that the other
+end is the expected server of this cluster. Tokens and keys are therefore never sent to anyone else.
 
 Tests: tests/system/clustering/test_forwarded_calls.py.
 """
@@ -34,20 +34,20 @@ from liftbridge.client.errors import RpcError, StatusCode, UnavailableError
 from liftbridge.client.options import Options
 from liftbridge.net.rpc import CallContext
 
-# Servers from this feature level on accept the identity of a forwarded client. To earlier ones, a forwarded
-# call is a call of this server with the client's token.
+# Servers at this feature level or later accept the identity of a forwarded client. Earlier ones see a
+# forwarded call as a call from this server with the client's token.
 FORWARDING_LEVEL = 5
-# Bytes that the responsible server may send ahead on one call. A stalled call holds at most twice as many.
+# The flow-control window of one forwarded call, in bytes. A stalled call buffers at most twice this much.
 WINDOW = 1024 * 1024
-# Open and cancelled calls of one connection. Servers close a connection on which twice as many are cancelled
-# in a short time, which would end the calls of all other clients.
+# The limit on open plus cancelled calls per connection. Servers close a connection on which twice this many
+# calls are cancelled in a short time, which would end the calls of all other clients.
 MAX_CALLS = 1000
-# Seconds for one address of a server, before the next one is tried as well.
-HEAD_START = 0.25
+# How many seconds to wait for one address of a server before also trying the next.
+NEXT_ADDRESS_DELAY = 0.25
 
 
 @dataclass(eq=False)
-class _Upstream:
+class _UpstreamConnection:
     """A verified connection, with the numbers of its open and cancelled calls."""
 
     connection: Connection
@@ -62,8 +62,8 @@ class _Upstream:
         return usable and self.open + self.cancelled < MAX_CALLS
 
 
-class Upstreams:
-    """The connections to all other servers. They run in `tasks`."""
+class UpstreamPool:
+    """The pool of connections on which calls are forwarded to other servers. They run in `tasks`."""
 
     def __init__(self, parts: Parts, tasks: trio.Nursery) -> None:
         self._tasks = tasks
@@ -72,7 +72,8 @@ class Upstreams:
         self._state = parts[Metadata].controller.state
         self._secret = (parts.config.clustering.secret or "").encode()
         self._tls = parts[Access].peer_tls
-        # The client's own keepalive ends at this server, so this one has to notice a silent leader for it.
+        # The client's keepalive reaches only this server, which must therefore detect a silent leader on
+        # its behalf.
         timeouts = self._cluster.timeouts
         self._options = Options(
             connect_timeout=link_limits.CONNECT_SECONDS,
@@ -80,21 +81,21 @@ class Upstreams:
             keepalive_timeout=timeouts.session,
             stream_window=WINDOW,
         )
-        self._open: dict[str, list[_Upstream]] = {}
+        self._open: dict[str, list[_UpstreamConnection]] = {}
         self._connecting: dict[str, CoalescedCall[None]] = {}
 
     def use_tls(self, ssl_context: ssl.SSLContext) -> None:
-        """Use another context for new connections."""
+        """Use a new TLS context for future connections."""
         self._tls = ssl_context
 
     def accepts_identity(self, server: str) -> bool:
-        """Whether a server understands what `callers.py` says about a client."""
+        """Return whether a server understands the forwarded client identity of `callers.py`."""
         broker = self._state.brokers.get(server)
         return broker is not None and broker.feature_level >= FORWARDING_LEVEL
 
     @asynccontextmanager
     async def call(self, server: str, context: CallContext) -> AsyncIterator[Call]:
-        """Open a client's call at another server. It is cancelled with the block. Raises RpcError."""
+        """Open a client's call at another server, and cancel it when the block exits. Raises RpcError."""
         while (upstream := self._with_room(server)) is None:
             await self._connecting.setdefault(server, CoalescedCall(partial(self._connect, server))).ask()
         timeout = context.deadline - trio.current_time() if context.has_deadline else None
@@ -112,7 +113,7 @@ class Upstreams:
             if upstream.cancelled >= MAX_CALLS // 2:
                 upstream.connection.retire()
 
-    def _with_room(self, server: str) -> _Upstream | None:
+    def _with_room(self, server: str) -> _UpstreamConnection | None:
         for upstream in self._open.get(server, ()):
             if not upstream.key and self.accepts_identity(server):
                 upstream.connection.retire()  # it was opened before this server learned of the upgrade
@@ -121,7 +122,7 @@ class Upstreams:
         return None
 
     async def _connect(self, server: str) -> None:
-        """Add a connection, unless there is one with room. Raises UnavailableError."""
+        """Open a connection, unless an existing one has room for a call. Raises UnavailableError."""
         if self._with_room(server) is not None:
             return
         problems: dict[str, str] = {}
@@ -142,30 +143,33 @@ class Upstreams:
             for address in addresses:
                 failed = trio.Event()
                 attempts.start_soon(attempt, address, failed)
-                with trio.move_on_after(HEAD_START):
+                with trio.move_on_after(NEXT_ADDRESS_DELAY):
                     await failed.wait()
         if len(problems) == len(addresses):
             reason = problems[addresses[0]] if addresses else "its address is not known"
             raise UnavailableError(StatusCode.UNAVAILABLE, reason)
 
     def _addresses(self, server: str) -> list[str]:
-        """Return the addresses of a server. One that several servers have may be a proxy that routes each
-        call separately, so it is used only if there is no other."""
+        """Return the addresses to try for a server.
+
+        An address that several servers share may be a proxy that routes each call separately, so it is used
+        only if there is no other.
+        """
         brokers = self._state.brokers
         own = list(brokers[server].addresses) if server in brokers else []
         shared = {address for other in brokers.values() if other.id != server for address in other.addresses}
         return [address for address in own if address not in shared] or own
 
-    async def _dial(self, server: str, address: str) -> _Upstream:
+    async def _dial(self, server: str, address: str) -> _UpstreamConnection:
         connection = await open_connection(address, self._tls, self._options)
         self._tasks.start_soon(connection.run)
         try:
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
                 await self._verify(server, connection)
-                # A restart changes the key. It also closes the connection, so the key is fetched second.
+                # Fetch the key after connecting: a restart that changes it then also closes the connection.
                 identifies = self.accepts_identity(server)
                 key = await self._cluster.ask_broker(server, GET_KEY, b"") if identifies else b""
-                return _Upstream(connection, key.decode())
+                return _UpstreamConnection(connection, key.decode())
         except BaseException:
             connection.close("the handshake has failed")
             raise

@@ -1,21 +1,21 @@
 """Publishes the activity stream: an event for each metadata operation that may interest clients.
 
 The controller reports each applied operation to `note`, and `core/metadata/activity.py` converts it to an
-event. One task publishes the events one at a time, and waits until each is stored. The events therefore have
-the order of the operations, none is omitted, and an event that cannot be stored delays the following ones.
-The queue in memory is limited. Operations beyond it, and those from before a start, are read from the
-journal, which keeps them until their events are stored.
+event. One task publishes the events one at a time and waits until each is stored. Events are therefore in
+operation order, none is omitted, and one that cannot be stored delays the following ones. The in-memory queue
+is bounded. Operations that overflow it or predate a restart are read from the journal, which keeps them until
+their events are stored.
 
-The server that leads the partition of the stream publishes the events. All servers apply all operations, so a
-new leader continues after the last event in the stream.
+The leader of the stream's partition publishes the events. All servers apply all operations, so a new leader
+can continue after the last event in the stream.
 
-After a start, publishing continues after the newest event in the stream, or after the index in a file if that
-is greater. The stream is exact, even if the server was killed between an event and its ack, but retention may
-have emptied it. The file is written whenever all events are published.
+After a restart, publishing continues after the newest event in the stream, or after the index in the position
+file if that is greater. The stream is exact even if the server was killed between an event and its ack, but
+retention may have emptied it. The file is written whenever all events have been published.
 
 Invariants:
-- An event is published after its operation is durable. It is published again only if its ack did not arrive.
-- With the ack policy `none`, no event is published twice, and it is unknown whether it was stored.
+- An event is published after its operation is durable. It is republished only if its ack did not arrive.
+- With the ack policy `none`, no event is published twice, and it is unknown whether an event was stored.
 
 Tests: tests/system/server/test_server_activity.py.
 """
@@ -24,8 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterator, Sequence
-from itertools import chain, repeat
+from collections.abc import Sequence
 from pathlib import Path
 
 import trio
@@ -38,7 +37,11 @@ from liftbridge.broker.internal_streams.creation import (
     NotPartitionLeaderError,
     messages_in,
 )
-from liftbridge.broker.internal_streams.publisher import InternalPublisher, NotStoredError, TooLargeError
+from liftbridge.broker.internal_streams.publisher import (
+    InternalPublisher,
+    MessageNotStoredError,
+    MessageTooLargeError,
+)
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.publisher import Signal
@@ -47,14 +50,14 @@ from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.proto import api_pb2
+from liftbridge.util.backoff import Backoff
 from liftbridge.util.durable_files import replace_file
 
-# In the directory of the metadata.
+# The name of the position file, in the metadata directory.
 POSITION_FILE = "activity"
 # The maximum number of operations in the queue, and in one read of the journal.
 MAX_WAITING = 256
-# The pauses between attempts in seconds. The last one repeats.
-PAUSES = (1, 2, 4, 8, 10)
+FIRST_BACKOFF, MAX_BACKOFF = 1, 10
 # How much of the end of the stream is searched for its newest event.
 SEARCH_BYTES = 1 << 20
 
@@ -63,8 +66,8 @@ _POLICIES = {"none": api_pb2.NONE, "leader": api_pb2.LEADER, "all": api_pb2.ALL}
 _logger = logging.getLogger("liftbridge.activity")
 
 
-class Activity:
-    """Publishes the activity stream. Subscribe `note` to the controller, then call `run`."""
+class ActivityPublisher:
+    """The publisher of the activity stream. Subscribe `note` to the controller, then call `run`."""
 
     def __init__(
         self,
@@ -81,26 +84,26 @@ class Activity:
         self._partitions = partitions
         self._publisher = publisher
         self._waiting: deque[tuple[int, Operation]] = deque()
-        self._news = Signal()
+        self._wakeup = Signal()
         self._position = 0  # the events of all operations up to this index are stored
         self._saved = 0
 
     def note(self, index: int, operation: Operation, outcome: object) -> None:
-        """Queue an applied operation. Its result is not needed."""
+        """Queue an applied metadata operation for publication."""
         if len(self._waiting) >= MAX_WAITING:
             self._waiting.clear()  # they are read from the journal later
         self._waiting.append((index, operation))
-        self._news.set()
+        self._wakeup.set()
 
-    def look(self) -> None:
-        """React to a snapshot that has replaced the metadata."""
-        self._news.set()
+    def on_snapshot(self) -> None:
+        """Wake the publishing task after a snapshot has replaced the metadata."""
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Publish events whenever this server leads the stream, until cancelled."""
         while True:
             while not self._leads:
-                await self._news.wait()
+                await self._wakeup.wait()
             await self._lead()
 
     @property
@@ -109,7 +112,6 @@ class Activity:
         return stream is not None and stream.partitions[0].leader == self._controller.broker
 
     async def _lead(self) -> None:
-        """Publish events while this server leads the stream."""
         position = await self._find_position()
         if position is None:
             return
@@ -137,21 +139,21 @@ class Activity:
             applied = self._controller.state.applied_index
             if applied > self._position:
                 return await self._from_journal(min(applied, self._position + MAX_WAITING))
-            await self._news.wait()
+            await self._wakeup.wait()
 
     async def _from_journal(self, last: int) -> Sequence[tuple[int, Operation | None]]:
-        for pause in _pauses():
+        backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
+        while True:
             try:
                 found = await self._controller.operations_after(self._position, last)
             except (OSError, OperationError) as error:
-                _logger.error("the activity stream waits, the journal cannot be read: %s", error)  # noqa: TRY400
+                _logger.error("the activity stream is stalled by an unreadable journal: %s", error)  # noqa: TRY400
             else:
                 if not found:
                     self._note_gap(last)
                     self._position = last
                 return found
-            await trio.sleep(pause)
-        raise AssertionError("pauses do not end")
+            await trio.sleep(backoff.next_delay())
 
     def _note_gap(self, last: int) -> None:
         _logger.warning(
@@ -163,18 +165,18 @@ class Activity:
     # -- publishing ------------------------------------------------------------------------------------
 
     async def _publish(self, index: int, operation: Operation) -> bool:
-        """Publish the event of an operation, and retry until it is stored. Returns False if another server
-        leads the stream by then."""
+        """Publish an operation's event, retrying until it is stored. False on a leader change."""
         event = event_of(index, operation)
         if event is None:
             return True
-        for pause in _pauses():
+        backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
+        while True:
             try:
                 with trio.move_on_after(self._timeout):
                     await self._publish_once(event)
                     return True
                 reason = "no ack arrived"
-            except TooLargeError as error:
+            except MessageTooLargeError as error:
                 short = abridged(event)
                 if short == event:
                     _logger.error("the event of operation %d is left out: %s", index, error)  # noqa: TRY400
@@ -182,18 +184,14 @@ class Activity:
                 _logger.warning("the event of operation %d is published without its lists: %s", index, error)
                 event = short
                 continue
-            except (NotStoredError, NotPartitionLeaderError, LookupError) as error:
+            except (MessageNotStoredError, NotPartitionLeaderError, LookupError) as error:
                 reason = str(error)
             if not self._leads:
                 return False
-            _logger.warning(
-                "the event of operation %d is not in the activity stream yet, trying again in %d s: %s",
-                index,
-                pause,
-                reason,
-            )
-            await trio.sleep(pause)
-        raise AssertionError("pauses do not end")
+            delay = backoff.next_delay()
+            text = "the event of operation %d is not in the activity stream yet, trying again in %d s: %s"
+            _logger.warning(text, index, delay, reason)
+            await trio.sleep(delay)
 
     async def _publish_once(self, event: api_pb2.ActivityStreamEvent) -> None:
         partition = await self._partitions.leading(ACTIVITY_STREAM, 0)
@@ -203,11 +201,11 @@ class Activity:
     # -- the position ----------------------------------------------------------------------------------
 
     async def _find_position(self) -> int | None:
-        """Return the index of the last operation with a published event, or 0. None when this server no
-        longer leads the stream."""
+        """Return the index of the last operation whose event was published, or 0. None on a leader change."""
         stored = await trio.to_thread.run_sync(self._load)
         partition: Partition | None = None
-        for pause in _pauses():
+        backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
+        while True:
             try:
                 partition = await self._partitions.leading(ACTIVITY_STREAM, 0)
                 newest = await trio.to_thread.run_sync(
@@ -219,9 +217,9 @@ class Activity:
                     partition.report_damage(max(error.first_offset, 0), "reader")
                 if not self._leads:
                     return None
-                _logger.warning("the activity stream cannot be read, trying again in %d s: %s", pause, error)
-            await trio.sleep(pause)
-        raise AssertionError("pauses do not end")
+                delay = backoff.next_delay()
+                _logger.warning("the activity stream cannot be read, trying again in %d s: %s", delay, error)
+            await trio.sleep(delay)
 
     def _load(self) -> int:
         try:
@@ -229,10 +227,10 @@ class Activity:
         except FileNotFoundError:
             return 0
         except (OSError, ValueError) as error:
-            _logger.warning("%s cannot be read, the stream has to do without it: %s", self._file, error)
+            _logger.warning("%s cannot be read, and is ignored: %s", self._file, error)
             return 0
         if not 0 <= position <= self._controller.state.applied_index:
-            _logger.warning("%s does not match the metadata; the stream has to do without it", self._file)
+            _logger.warning("%s does not match the metadata, and is ignored", self._file)
             return 0
         return position
 
@@ -246,21 +244,16 @@ class Activity:
         self._saved = position
 
 
-def _pauses() -> Iterator[int]:
-    """Yield the pauses between attempts, without end."""
-    return chain(PAUSES, repeat(PAUSES[-1]))
-
-
 def _newest_event(partition: Partition, applied: int) -> int:
     """Return the greatest event id at the end of the stream, or 0. This blocks.
 
     Anybody who can publish to the subject can store other messages there. Invalid events, and events of
     operations that do not exist yet, are skipped.
     """
-    log, offset, looked_at = partition.data.log, partition.data.high_watermark, 0
-    while offset >= log.start_offset and looked_at < SEARCH_BYTES:
+    log, offset, searched = partition.data.log, partition.data.high_watermark, 0
+    while offset >= log.start_offset and searched < SEARCH_BYTES:
         frames, offset = log.reader.read_frames_reverse(offset, 0, partition.prefix)
-        looked_at += len(frames)
+        searched += len(frames)
         for message in messages_in(frames):
             try:
                 event = api_pb2.ActivityStreamEvent.FromString(message.value)

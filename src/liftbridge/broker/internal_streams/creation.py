@@ -1,12 +1,12 @@
 """Creates the internal streams `__cursors` and `__activity`, and gives access to their partitions.
 
-An internal stream is an ordinary stream in the metadata, in the log and for subscribers. The differences are
-its creation and its settings. The controller creates it when the configuration enables it, and nothing
-deletes it. Its settings are fixed. The configuration can enable it later, but it can neither disable it nor
-change the number of partitions: that number decides in which partition a cursor is stored and looked for.
+To the metadata, the log and subscribers, an internal stream is an ordinary stream. It differs in that the
+server creates it when the configuration enables it, nothing deletes it, and its settings are fixed. The
+configuration can enable it later, but can neither disable it nor change its partition count, which determines
+the partition of each cursor.
 
-The first server of a cluster creates the streams without other replicas. They get more replicas as other
-servers join (`cluster/reassignment.py`), so that cursors survive the loss of any server.
+The first server of a cluster creates the streams with a single replica. They gain replicas as other servers
+join (`cluster/reassignment.py`), so that cursors survive the loss of any one server.
 
 Tests: tests/system/clustering/test_cluster_growth.py.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 
 import trio
 
@@ -33,8 +34,8 @@ from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# A start reads all messages that compaction has not removed, and compaction excludes the active segment.
-# Small segments limit both.
+# At startup the server reads all messages that compaction has not removed, and compaction skips the active
+# segment. Small segments keep that amount low.
 CURSORS_SEGMENT_BYTES = 16 << 20
 
 CURSORS_SETTINGS = StreamSettings(
@@ -46,46 +47,37 @@ CURSORS_SETTINGS = StreamSettings(
     auto_pause_disable_if_subscribers=True,
     optimistic_concurrency_control=False,
 )
-# A pause creates an event, and an event resumes the stream. An automatic pause would therefore repeat for
-# ever.
+# Pausing a stream produces an event, which would resume this one, so auto-pause would loop forever.
 ACTIVITY_SETTINGS = StreamSettings(auto_pause_time_ms=0, optimistic_concurrency_control=False)
 
-# How long the start of the server waits for the leaders of a new stream.
-LEADERS_SECONDS = 5.0
-# A partition may be paused again before it was used. This limits the attempts to resume it.
+# How long startup waits for the leaders of a new internal stream.
+LEADER_TIMEOUT = 5.0
+# The limit on attempts to resume a partition that keeps being paused again before it can be used.
 RESUME_ATTEMPTS = 10
 
 logger = logging.getLogger("liftbridge")
 
 
 class InternalStreamError(Exception):
-    """An internal stream cannot be created. The text has the reason and the remedy."""
+    """An internal stream cannot be created. The message gives the reason and the remedy."""
 
 
 class NotPartitionLeaderError(Exception):
-    """This server does not lead the partition. The text has the reason."""
+    """This server does not lead the requested partition of an internal stream."""
 
 
 async def create_internal_streams(
     config: Config, controller: Controller, streams: Streams, readiness: Readiness
 ) -> None:
-    """Create the enabled internal streams that do not exist. On return they have leaders.
+    """Create the enabled internal streams that do not exist yet, and wait for their leaders.
 
-    A server starts without cursors if their stream cannot be created, because they are on by default. Raises
-    InternalStreamError for the activity stream.
+    Raises InternalStreamError if the activity stream cannot be created. Cursors are enabled by default, so
+    the server starts without them if their stream cannot be created.
     """
     cursors, factors = config.cursors, replication_factors(config)
+    create = partial(_create, controller, streams, readiness)
     if config.activity.stream_enabled:
-        await _create(
-            controller,
-            streams,
-            readiness,
-            ACTIVITY_STREAM,
-            "activity",
-            1,
-            factors[ACTIVITY_STREAM],
-            ACTIVITY_SETTINGS,
-        )
+        await create(ACTIVITY_STREAM, "activity", 1, factors[ACTIVITY_STREAM], ACTIVITY_SETTINGS)
     existing = controller.state.streams.get(CURSORS_STREAM)
     if existing is not None:
         if cursors.stream_partitions not in (len(existing.partitions), CursorsConfig().stream_partitions):
@@ -97,16 +89,8 @@ async def create_internal_streams(
             )
     elif cursors.stream_partitions:
         try:
-            await _create(
-                controller,
-                streams,
-                readiness,
-                CURSORS_STREAM,
-                "cursors",
-                cursors.stream_partitions,
-                factors[CURSORS_STREAM],
-                CURSORS_SETTINGS,
-            )
+            partitions = cursors.stream_partitions
+            await create(CURSORS_STREAM, "cursors", partitions, factors[CURSORS_STREAM], CURSORS_SETTINGS)
         except InternalStreamError as error:
             logger.error(  # noqa: TRY400  # the text has the reason
                 "%s. Cursors and the positions of consumer groups cannot be stored; the next start of a "
@@ -149,16 +133,16 @@ async def _create(
         raise InternalStreamError(f"stream {name} cannot be created: {error.text}") from error
     if created is not None:
         logger.info("created stream %s with %d partitions", name, partitions)
-    with trio.move_on_after(LEADERS_SECONDS):
+    with trio.move_on_after(LEADER_TIMEOUT):
         await readiness.wait(stream)
 
 
 Ready = Callable[[str, int], Awaitable[None]]
-"""Resumes a partition if it is paused. Raises MetadataError."""
+"""A function that resumes a partition if it is paused. Raises MetadataError."""
 
 
 class InternalPartitions:
-    """Gives access to the partitions of the internal streams. `ready` resumes paused ones."""
+    """Access to the partitions of the internal streams. `ready` resumes a paused partition."""
 
     def __init__(self, state: ClusterState, streams: Streams, ready: Ready) -> None:
         self._state = state
@@ -178,10 +162,9 @@ class InternalPartitions:
             raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
     async def leading(self, name: str, partition_id: int) -> Partition:
-        """Return a partition when it leads and NATS delivers its messages. A paused partition is resumed
-        first.
+        """Wait until a locally led partition receives messages from NATS, resuming it if it is paused.
 
-        Raises LookupError when the partition does not exist, NotPartitionLeaderError when this server does
+        Raises LookupError if the partition does not exist, and NotPartitionLeaderError if this server does
         not lead it.
         """
         partition = None

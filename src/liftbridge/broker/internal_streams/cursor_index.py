@@ -1,25 +1,23 @@
-"""The cursors of one partition of `__cursors`, in memory and by key.
+"""An index by key of the cursors in one partition of `__cursors`.
 
-The index reads the log once from the beginning and then follows it. After `catch_up` it has every committed
-message, whoever wrote it. Positions that `SetCursor` has just stored are added directly (`stored`), so a
-server that answers only its own clients reads nothing after the start.
+The index reads the log once from the beginning and then follows it. After `catch_up` it reflects every
+committed message, whoever wrote it. Positions that `SetCursor` has just stored are added directly (`stored`),
+so normally nothing is read after startup. An index belongs to one open log; a partition that is closed and
+reopened gets a new index.
 
-An index belongs to one open log. A partition that was closed and opened again has a new log object, and gets
-a new index.
-
-Memory is limited. Beyond `max_bytes`, the least recently used cursors move to a table on disk
-(`cursor_table.py`), which is created when it is first needed. A cursor that is not in memory or was never set
-therefore costs one lookup, however long the log is.
+Beyond `max_bytes`, the least recently used cursors are evicted to an on-disk table (`cursor_table.py`), which
+is created on demand. A cursor that is not in memory, or was never set, therefore costs one lookup however
+long the log is.
 
 Damage in the log may hide the latest position of any cursor, and returning an older one would be wrong.
-Cursors from before the damage are therefore an error until they are set again.
+Fetching a cursor from before the damage therefore fails until the cursor is set again.
 
 Invariants:
-- Every message before `next_offset` was processed in offset order, so the last one wins.
-- The value of a key is the latest one before `next_offset`, and None for a removed cursor. Memory takes
-  precedence over cursors that are moving to the table, and those over the table.
-- The event loop never waits for the disk. Worker threads read the log and use the table. One of them at a
-  time changes the index.
+- Every message before `next_offset` has been processed in offset order, so the last one for a key wins.
+- The value of a removed cursor is None. Memory takes precedence over cursors that are being evicted, and
+  those take precedence over the table.
+- The event loop never waits for the disk. Worker threads read the log and use the table, and only one task at
+  a time changes the index.
 """
 
 from __future__ import annotations
@@ -34,37 +32,36 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.internal_streams.cursor_positions import Position, decode
-from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, TableError
+from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, decode
+from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.log import CorruptBatchError, Log
 
-# The memory for an entry without its key, measured with CPython 3.11.
+# The memory that one entry uses, excluding its key, measured with CPython 3.11.
 ENTRY_BYTES = 250
-# How many cursors move to the table at a time. Selecting them blocks the event loop.
-CURSORS_PER_MOVE = 4096
-# How many stored positions may wait for an earlier message. Further ones are read from the log.
+# How many cursors are evicted to the table at a time. Selecting them blocks the event loop.
+CURSORS_PER_EVICTION = 4096
+# How many positions that were stored out of order may be buffered. Further ones are read from the log.
 MAX_EARLY = 1024
 READ_BYTES = 262_144
-# How many keys `page` looks at before other tasks run.
+# How many keys `page` examines before yielding to other tasks.
 KEYS_PER_SLICE = 4096
 
 _logger = logging.getLogger("liftbridge.cursors")
 
 
 class CursorsDamagedError(Exception):
-    """The log is damaged where the cursor may have been. The text has the remedy."""
+    """The log is damaged in a range that may have contained the cursor. The message gives the remedy."""
 
 
 class CursorIndex:
-    """The index for the current log of `partition`. `max_bytes` limits its memory, and the rest is stored in
-    `directory`.
+    """The index for the current log of `partition`. Cursors beyond `max_bytes` are stored in `directory`.
 
     Attributes:
-        next_offset: every message before this offset was processed.
-        damage: why cursors may be missing. Empty when none are.
+        next_offset: the first offset that has not been processed.
+        damage: why cursors may be missing. Empty if the log is intact.
         reads: the number of log reads, for tests.
-        table: the cursors that do not fit into memory. None while all fit.
+        table: the cursors that do not fit into memory, or None while all fit.
     """
 
     def __init__(self, partition: Partition, max_bytes: int, directory: Path) -> None:
@@ -75,30 +72,30 @@ class CursorIndex:
         self._partition = partition
         self._directory = directory
         self._max_bytes = max(max_bytes - CACHE_BYTES, max_bytes // 2)
-        self._cursors: OrderedDict[bytes, Position | None] = OrderedDict()
+        self._cursors: OrderedDict[bytes, CursorPosition | None] = OrderedDict()
         self._bytes = 0
-        self._leaving: dict[bytes, Position | None] = {}  # moving to the table
+        self._evicting: dict[bytes, CursorPosition | None] = {}  # being evicted to the table
         self.damage = ""
         self._broken = False
-        self._early: dict[int, tuple[bytes, Position]] = {}
+        self._early: dict[int, tuple[bytes, CursorPosition]] = {}
         self._changing = trio.Lock()
 
     def __len__(self) -> int:
         return len(self._cursors)
 
     def is_of(self, partition: Partition) -> bool:
-        """Whether the index is usable, and the partition leads with the same log."""
+        """Return whether the index is usable and the partition is still led with the same log."""
         return partition.state is State.LEADING and self.log is partition.data.log and not self._broken
 
     def keep_active(self) -> None:
-        """Postpone the automatic pause. A mirror polls the cursors, and would resume them after each
-        pause."""
+        """Postpone auto-pause. A mirror polls the cursors, and would resume them after every pause."""
         self._partition.data.active_at = time.monotonic()
 
-    def stored(self, log_offset: int, key: bytes, position: Position) -> None:
-        """Add the committed position that `SetCursor` has stored at `log_offset`.
+    def stored(self, log_offset: int, key: bytes, position: CursorPosition) -> None:
+        """Add a committed position that `SetCursor` has stored at `log_offset`.
 
-        If it is not added, it is read from the log before the next answer.
+        This is only an optimization: a position that is not added here is read from the log before
+        the next fetch.
         """
         if log_offset < self.next_offset or self._bytes > self._max_bytes:
             return
@@ -113,7 +110,7 @@ class CursorIndex:
             self._put(key, position)
             self.next_offset += 1
 
-    async def fetch(self, key: bytes) -> Position | None:
+    async def fetch(self, key: bytes) -> CursorPosition | None:
         """Return the latest position, or None.
 
         Raises CursorsDamagedError. Raises LogError or OSError when the log or the table cannot be read.
@@ -122,8 +119,8 @@ class CursorIndex:
         if key in self._cursors:
             self._cursors.move_to_end(key)
             return self._cursors[key]
-        if key in self._leaving:
-            return self._leaving[key]
+        if key in self._evicting:
+            return self._evicting[key]
         found, before = None, self.next_offset
         if self.table is not None:
             found = await trio.to_thread.run_sync(self.table.get, key)
@@ -136,21 +133,15 @@ class CursorIndex:
 
     async def page(
         self, prefix: bytes, wanted: Callable[[bytes], bool], after: bytes, most: int
-    ) -> tuple[dict[bytes, Position], bytes]:
-        """Return cursors in the order of their keys.
+    ) -> tuple[dict[bytes, CursorPosition], bytes]:
+        """Return up to `most` cursors in key order, whose keys start with `prefix` and satisfy `wanted`.
 
-        Arguments:
-            prefix: what the keys begin with.
-            wanted: whether the cursor with a key is returned.
-            after: only keys behind this one.
-            most: the maximum number of cursors.
-
-        Returns also the key behind which the next page begins, or b"" on the last page. Raises LogError or
-        OSError.
+        The page starts after the key `after`. The second result is the value of `after` for the next page, or
+        b"" on the last page. Raises LogError or OSError.
         """
         await self.catch_up()
-        async with self._changing:  # nothing moves to the table meanwhile
-            found: dict[bytes, Position | None] = {}
+        async with self._changing:  # prevents evictions while the page is collected
+            found: dict[bytes, CursorPosition | None] = {}
             for number, key in enumerate(list(self._cursors), 1):
                 if key > after and key.startswith(prefix) and wanted(key):
                     found[key] = self._cursors[key]
@@ -161,7 +152,7 @@ class CursorIndex:
                 found = {**stored, **found}
         keys = sorted(found)
         chosen = {key: position for key in keys[:most] if (position := found[key]) is not None}
-        # The table may have more than it has returned.
+        # The table may hold more cursors than it returned.
         return chosen, keys[most - 1] if len(keys) >= most else b""
 
     async def catch_up(self) -> None:
@@ -201,7 +192,7 @@ class CursorIndex:
         self._early.clear()
         self.next_offset = error.next_offset
 
-    def _put(self, key: bytes, position: Position | None) -> None:
+    def _put(self, key: bytes, position: CursorPosition | None) -> None:
         if key not in self._cursors:
             self._bytes += len(key) + ENTRY_BYTES
         self._cursors[key] = position
@@ -210,30 +201,30 @@ class CursorIndex:
     async def _make_room(self) -> None:
         """Move the least recently used cursors to the table until the memory limit is met."""
         while self._bytes > self._max_bytes and len(self._cursors) > 1:
-            for _ in range(min(CURSORS_PER_MOVE, len(self._cursors) // 2)):
+            for _ in range(min(CURSORS_PER_EVICTION, len(self._cursors) // 2)):
                 key, position = self._cursors.popitem(last=False)
                 self._bytes -= len(key) + ENTRY_BYTES
-                self._leaving[key] = position
-            await trio.to_thread.run_sync(self._move)
-            self._leaving = {}
+                self._evicting[key] = position
+            await trio.to_thread.run_sync(self._evict)
+            self._evicting = {}
 
-    def _move(self) -> None:
-        """Store the moving cursors in the table. This blocks."""
+    def _evict(self) -> None:
+        """Write the evicted cursors to the table. This blocks."""
         try:
             if self.table is None:
                 self.table = CursorTable(self._directory, f"cursors-{self._partition.model.id}")
-            self.table.put(self._leaving)
-        except TableError:
+            self.table.put(self._evicting)
+        except CursorTableError:
             self._broken = True  # the next fetch creates a new index
             raise
 
-    def _read(self, start: int, end: int) -> tuple[dict[bytes, Position | None], int]:
+    def _read(self, start: int, end: int) -> tuple[dict[bytes, CursorPosition | None], int]:
         """Read cursors from `start` on. Returns them and the next offset. This blocks."""
         frames, following = self.log.reader.read_frames(start, end, self._partition.prefix, READ_BYTES)
         return dict(cursors_in(frames)), following
 
 
-def cursors_in(frames: bytes) -> Iterator[tuple[bytes, Position | None]]:
+def cursors_in(frames: bytes) -> Iterator[tuple[bytes, CursorPosition | None]]:
     """Yield the key and the position of every cursor in the result of `Log.read_frames`.
 
     The position is None for a message without a value, which removes the cursor. Invalid messages are

@@ -1,9 +1,8 @@
-"""Lists cursors, whichever servers lead the partitions of `__cursors`: the positions of groups, or all those
-in a stream.
+"""Lists cursors across the cluster: the positions of consumer groups, or all cursors of a stream.
 
-Only the leader of a partition knows the newest position of each cursor. Other servers ask it for one page
-at a time, so neither a message nor the memory for it grows with the number of cursors. Servers of the first
-version do not support these requests. What they lead is missing, and the list says so.
+Only the leader of a partition of `__cursors` knows the newest position of each cursor. Other servers request
+one page at a time, which bounds the size of responses and their memory. Servers of version 0.1 do not support
+these requests; the result then reports their partitions as missing.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
@@ -18,7 +17,7 @@ import trio
 
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex
 from liftbridge.broker.internal_streams.cursor_positions import is_current, parse_key
-from liftbridge.broker.internal_streams.cursors import NONE_SET, SWITCH_ON, Cursors
+from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE, NO_POSITION, CursorStore
 from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.core.metadata.state import ClusterState
@@ -28,16 +27,16 @@ from liftbridge.proto import internal_pb2
 from liftbridge.util.words import GROUP_CURSORS
 
 LIST = "cursors.list"
-# The maximum number of cursors in an answer of another server.
-PAGE = 10_000
+# The maximum number of cursors in one page.
+PAGE_SIZE = 10_000
 # The maximum number of group positions that are listed together.
 MAX_POSITIONS = 200_000
-# How long the leader of cursors may take for a page.
-ANSWER_SECONDS = 5.0
+# How long the leader of a partition of `__cursors` may take to return a page.
+PAGE_TIMEOUT = 5.0
 
 # Sends a request to a broker. Raises NoAnswerError.
 Ask = Callable[[str, str, bytes], Awaitable[bytes]]
-PartitionOf = tuple[str, int]  # name of a stream, and partition id
+StreamPartition = tuple[str, int]  # name of a stream, and partition id
 
 
 @dataclass
@@ -49,41 +48,41 @@ class GroupPositions:
         problems: why positions may be missing.
     """
 
-    by_group: dict[str, dict[PartitionOf, int]] = field(default_factory=lambda: defaultdict(dict))
+    by_group: dict[str, dict[StreamPartition, int]] = field(default_factory=lambda: defaultdict(dict))
     problems: list[str] = field(default_factory=list)
 
 
 class CursorListing:
-    """Lists cursors. `ask` sends a request to another broker."""
+    """The cluster-wide listing of cursors. `ask` sends a request to another server."""
 
-    def __init__(self, broker: str, state: ClusterState, cursors: Cursors, ask: Ask) -> None:
+    def __init__(self, broker: str, state: ClusterState, cursors: CursorStore, ask: Ask) -> None:
         self._broker = broker
         self._state = state
         self._cursors = cursors
         self._ask = ask
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer another server that asks for a page. Raises OperationError for an invalid request."""
+        """Return a page of cursors to another server. Raises OperationError for an invalid request."""
         query = decode_message(internal_pb2.CursorQuery, payload, "a question about cursors")
         return (await self._own_page(query)).SerializeToString()
 
     async def of_groups(self, groups: Collection[str] = ()) -> GroupPositions:
-        """Return the positions of some groups, or of all for none."""
+        """Return the positions of the given groups, by default of all groups."""
         found = GroupPositions()
         stream = self._state.streams.get(CURSORS_STREAM)
         if stream is None:
-            found.problems.append(f"this cluster stores no positions; {SWITCH_ON}")
+            found.problems.append(f"this cluster stores no positions; {ENABLE_CURSORS_ADVICE}")
         for partition in () if stream is None else stream.partitions:
             await self._add_positions(found, partition.id, frozenset(groups))
         return found
 
-    async def of_cursor(self, cursor_id: str) -> tuple[dict[PartitionOf, int], list[str]]:
-        """Return the positions of one cursor, and why some may be missing."""
+    async def of_cursor(self, cursor_id: str) -> tuple[dict[StreamPartition, int], list[str]]:
+        """Return the positions of one cursor id, and the reasons why some may be missing."""
         found = GroupPositions()
         stream = self._state.streams.get(CURSORS_STREAM)
         for partition in () if stream is None else stream.partitions:
             query = internal_pb2.CursorQuery(
-                partition=partition.id, prefix=f"{cursor_id},".encode(), most=PAGE
+                partition=partition.id, prefix=f"{cursor_id},".encode(), most=PAGE_SIZE
             )
             await self._add_pages(found, query, lambda each: each if each == cursor_id else "")
         return found.by_group[cursor_id], found.problems
@@ -97,7 +96,7 @@ class CursorListing:
     async def _add_positions(self, found: GroupPositions, number: int, groups: frozenset[str]) -> None:
         (only,) = groups if len(groups) == 1 else ("",)
         prefix = f"{GROUP_CURSORS}{only}," if only else GROUP_CURSORS
-        query = internal_pb2.CursorQuery(partition=number, prefix=prefix.encode(), most=PAGE)
+        query = internal_pb2.CursorQuery(partition=number, prefix=prefix.encode(), most=PAGE_SIZE)
 
         def group_of(cursor_id: str) -> str:
             group = cursor_id.removeprefix(GROUP_CURSORS)
@@ -108,13 +107,13 @@ class CursorListing:
     async def _add_pages(
         self, found: GroupPositions, query: internal_pb2.CursorQuery, name_of: Callable[[str], str]
     ) -> None:
-        """Add all pages. `name_of` returns the name under which a cursor is added, empty for none."""
+        """Add all pages of a query to `found`, keyed by `name_of(cursor_id)` unless that is empty."""
         while True:
             page = await self.page(query)
             if page.problem:
                 found.problems.append(page.problem)
             for cursor in page.cursors:
-                if cursor.offset != NONE_SET and (name := name_of(cursor.cursor_id)):
+                if cursor.offset != NO_POSITION and (name := name_of(cursor.cursor_id)):
                     found.by_group[name][cursor.stream, cursor.partition] = cursor.offset
             if not page.last:
                 return
@@ -126,7 +125,7 @@ class CursorListing:
             query.after = page.last
 
     async def page(self, query: internal_pb2.CursorQuery) -> internal_pb2.CursorPage:
-        """Return a page of the cursors in a partition of `__cursors`. An empty one has a problem."""
+        """Fetch one page of cursors from its leader. A failure is returned in the field `problem`."""
         stream = self._state.streams.get(CURSORS_STREAM)
         if stream is None or query.partition >= len(stream.partitions):
             return internal_pb2.CursorPage(problem=f"stream {CURSORS_STREAM} has no such partition")
@@ -136,7 +135,7 @@ class CursorListing:
         where = f"partition {query.partition} of stream {CURSORS_STREAM}"
         if not leader:
             return internal_pb2.CursorPage(problem=f"no server leads {where}")
-        with trio.move_on_after(ANSWER_SECONDS):
+        with trio.move_on_after(PAGE_TIMEOUT):
             try:
                 answer = await self._ask(leader, LIST, query.SerializeToString())
             except LostError as error:
@@ -145,7 +144,7 @@ class CursorListing:
                 text = f"{leader}, which leads {where}, cannot be reached, or its version is too old"
                 return internal_pb2.CursorPage(problem=text)
             return internal_pb2.CursorPage.FromString(answer)
-        text = f"{leader}, which leads {where}, has not answered within {ANSWER_SECONDS:g} seconds"
+        text = f"{leader}, which leads {where}, has not answered within {PAGE_TIMEOUT:g} seconds"
         return internal_pb2.CursorPage(problem=text)
 
     async def _own_page(self, query: internal_pb2.CursorQuery) -> internal_pb2.CursorPage:
@@ -158,7 +157,7 @@ class CursorListing:
         async def fill(index: CursorIndex) -> None:
             if query.stream:
                 index.keep_active()
-            found, page.last = await index.page(query.prefix, wanted, query.after, query.most or PAGE)
+            found, page.last = await index.page(query.prefix, wanted, query.after, query.most or PAGE_SIZE)
             page.problem = index.damage
             for key, position in found.items():
                 parsed = parse_key(key)

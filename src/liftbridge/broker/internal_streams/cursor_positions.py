@@ -1,15 +1,15 @@
 """The stored value of a cursor: an offset, and the stream that it belongs to.
 
-Clients store a position under the name of a stream, but a later stream can have the same name. In that
-stream, the position would skip the first messages. Each position therefore has the UUID of its stream. A
-fetch compares it with the UUID of the stream that has the name now. Deleting a stream removes no positions,
-so none can be missed, even if a server dies during the deletion or the leader of `__cursors` changes. A
-deletion also costs nothing for the positions of other streams.
+Clients store a position under a stream's name, but a later stream can have the same name, and the old
+position would skip its first messages. Each position therefore includes the UUID of its stream, which a fetch
+compares with that of the current stream. Deleting a stream thus needs to remove no positions: none can be
+missed if a server dies or the leader of `__cursors` changes during the deletion, and the cost is independent
+of other streams' positions.
 
-A position without a UUID was set before its stream existed. It belongs to the next stream with that name. It
-stores the index of the last deletion of that name, or 0, and the next deletion invalidates it. Positions of
-the released version have neither value. They count as set before any deletion. That is correct, because
-deletions are recorded with the name only when no server of that version runs any more.
+A position without a UUID was set before its stream existed, and belongs to the next stream with that name. It
+stores the index of the last deletion of that name, or 0, so that the next deletion invalidates it. Positions
+stored by version 0.1 have neither value and count as set before any deletion. That is correct, because
+deletions are recorded by name only once no server of that version remains.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from liftbridge.util.words import GROUP_CURSORS
 
 
 class CursorKey(NamedTuple):
-    """What the key of a cursor names."""
+    """The components of a cursor's message key."""
 
     cursor_id: str
     stream: str
@@ -31,24 +31,24 @@ class CursorKey(NamedTuple):
 
 
 def parse_key(key: bytes) -> CursorKey | None:
-    """Parse the key of a cursor. None if it is no such key, because anybody may store messages."""
+    """Parse the key of a cursor. Returns None for any other key, since anyone may publish to the stream."""
     try:
-        # The cursor id may have commas. The name of a stream has none.
+        # A cursor id may contain commas, but a stream name cannot.
         cursor_id, stream, partition = key.decode().rsplit(",", 2)
         return CursorKey(cursor_id, stream, int(partition))
     except ValueError:
         return None
 
 
-class Position(NamedTuple):
-    """A position and its stream.
+class CursorPosition(NamedTuple):
+    """The value of a cursor: an offset and the identity of its stream.
 
     Attributes:
         offset: the position, any int64.
-        stream_id: the UUID of the stream. Empty if it did not exist.
-        after_deletion: in that case the index of the operation that deleted the last stream with the name, or
-            0.
-        copied: whether a mirror has copied the position from its source, and may replace it.
+        stream_id: the UUID of the stream, or empty if the stream did not exist yet.
+        after_deletion: without a UUID, the index of the operation that last deleted a stream of that
+            name, or 0.
+        copied: whether a mirror copied the position from its source, and may therefore replace it.
     """
 
     offset: int
@@ -59,20 +59,20 @@ class Position(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def _shared(stream_id: bytes) -> bytes:
-    """Return the same object for equal UUIDs, because many positions may belong to one stream."""
+    """Intern a UUID, because many positions may belong to the same stream."""
     return stream_id
 
 
-def new_position(state: ClusterState, stream: str, offset: int) -> Position:
-    """Return a new position in the stream that has a name now, or in the next one with that name."""
+def new_position(state: ClusterState, stream: str, offset: int) -> CursorPosition:
+    """Return a position in the current stream of that name or, if there is none, in the next one."""
     found = state.streams.get(stream)
     if found is None:
-        return Position(offset, after_deletion=state.deletion_of(stream))
-    return Position(offset, _shared(found.stream_id.bytes))
+        return CursorPosition(offset, after_deletion=state.deletion_of(stream))
+    return CursorPosition(offset, _shared(found.stream_id.bytes))
 
 
-def is_current(state: ClusterState, stream: str, position: Position) -> bool:
-    """Whether a stored position belongs to the stream that has its name now, or to the next one."""
+def is_current(state: ClusterState, stream: str, position: CursorPosition) -> bool:
+    """Return whether a position belongs to the current stream of that name or, without one, to the next."""
     if not position.stream_id:
         return position.after_deletion >= state.deletion_of(stream)
     found = state.streams.get(stream)
@@ -80,17 +80,17 @@ def is_current(state: ClusterState, stream: str, position: Position) -> bool:
 
 
 def is_obsolete(state: ClusterState, stream: str, cursor_id: str) -> bool:
-    """Whether a new position belongs to a deleted stream.
+    """Return whether a position that is about to be stored belongs to a deleted stream.
 
     Group members store their positions when they lose their partitions, which also happens after the stream
-    was deleted. Groups read only existing streams, so such a position never belongs to the next stream.
+    is deleted. Groups read only existing streams, so such a position is never meant for a future stream.
     """
     if not cursor_id.startswith(GROUP_CURSORS) or stream in state.streams:
         return False
     return state.deletion_of(stream) > 0
 
 
-def encode(stream: str, partition: int, cursor_id: str, position: Position) -> bytes:
+def encode(stream: str, partition: int, cursor_id: str, position: CursorPosition) -> bytes:
     """Encode the value of the message that stores a position."""
     return internal_pb2.Cursor(
         stream=stream,
@@ -103,7 +103,7 @@ def encode(stream: str, partition: int, cursor_id: str, position: Position) -> b
     ).SerializeToString()
 
 
-def decode(value: bytes) -> Position:
-    """Decode a position of this version or the released one. Raises DecodeError."""
+def decode(value: bytes) -> CursorPosition:
+    """Decode a position stored by any version. Raises DecodeError."""
     cursor = internal_pb2.Cursor.FromString(value)
-    return Position(cursor.offset, _shared(cursor.stream_id), cursor.after_deletion, cursor.copied)
+    return CursorPosition(cursor.offset, _shared(cursor.stream_id), cursor.after_deletion, cursor.copied)

@@ -1,19 +1,20 @@
 """A table on disk for the cursors that do not fit into memory.
 
-It is an SQLite database in a deleted file, which disappears with the process. The log has all the data, so
-the table needs no journal, no sync and no recovery. SQLite uses a small, fixed amount of memory; the rest is
-in the page cache.
+It is an SQLite database in an unlinked file, which disappears with the process. The log holds all the data,
+so the table needs no journal, sync or recovery. SQLite uses a small, fixed amount of memory and relies on the
+page cache for the rest.
 
-All calls except the first may wait for the disk. Use them in worker threads.
+Calls may block on the disk, so make them in worker threads.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
-from liftbridge.broker.internal_streams.cursor_positions import Position
+from liftbridge.broker.internal_streams.cursor_positions import CursorPosition
 
 # The memory that SQLite uses for one table.
 CACHE_BYTES = 1 << 20
@@ -29,12 +30,12 @@ _SETTINGS = (
 )
 
 
-class TableError(OSError):
-    """The table is no longer usable. The text has the reason."""
+class CursorTableError(OSError):
+    """The on-disk cursor table has failed and is no longer usable."""
 
 
 class CursorTable:
-    """A table, initially empty. Its file is in `directory`. `lookups` counts lookups, for tests."""
+    """An initially empty table of cursors in a temporary file in `directory`. `lookups` is for tests."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self.lookups = 0
@@ -42,66 +43,60 @@ class CursorTable:
         try:
             import sqlite3
         except ImportError as error:  # some Python builds lack it, and few servers need it
-            raise TableError(
+            raise CursorTableError(
                 "cursors do not fit into cursors.index.max.bytes, and this Python has no sqlite3 to keep "
                 "them on disk: allow more memory, or install a Python that has it"
             ) from error
         self._errors = sqlite3.Error
-        try:
-            self._path.unlink(missing_ok=True)  # left by a process that was killed in these lines
+        with self._converting_errors():
+            self._path.unlink(missing_ok=True)  # left behind if a process was killed within this block
             self._database = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
             weakref.finalize(self, self._database.close)
             for setting in _SETTINGS:
                 self._database.execute(setting)
             self._path.unlink()
-        except (sqlite3.Error, OSError) as error:
-            raise self._failed(error) from error
 
-    def put(self, cursors: Mapping[bytes, Position | None]) -> None:
-        """Store cursors, replacing existing ones. None removes a cursor. Raises TableError."""
-        # Sorted keys write neighbouring pages together.
+    def put(self, cursors: Mapping[bytes, CursorPosition | None]) -> None:
+        """Store cursors, replacing existing ones. None removes a cursor. Raises CursorTableError."""
+        # Sorting the keys groups the writes to neighbouring pages.
         gone = [(key,) for key in sorted(cursors) if cursors[key] is None]
         there = [(key, *position) for key, position in sorted(cursors.items()) if position is not None]
-        try:
+        with self._converting_errors():
             self._database.executemany("DELETE FROM cursors WHERE key = ?", gone)
             self._database.executemany("INSERT OR REPLACE INTO cursors VALUES (?, ?, ?, ?, ?)", there)
-        except self._errors as error:
-            raise self._failed(error) from error
 
-    def get(self, key: bytes) -> Position | None:
-        """Return a cursor, or None. Raises TableError."""
+    def get(self, key: bytes) -> CursorPosition | None:
+        """Return a cursor, or None. Raises CursorTableError."""
         self.lookups += 1
         query = "SELECT offset, stream, deletion, copied FROM cursors WHERE key = ?"
-        try:
+        with self._converting_errors():
             row = self._database.execute(query, (key,)).fetchone()
-        except self._errors as error:
-            raise self._failed(error) from error
-        return None if row is None else Position(*row)
+        return None if row is None else CursorPosition(*row)
 
     def page(
         self, prefix: bytes, wanted: Callable[[bytes], bool], after: bytes, most: int
-    ) -> dict[bytes, Position]:
-        """Return the first `most` cursors whose keys begin with `prefix`, are wanted, and come behind
-        `after`.
-        Raises TableError."""
+    ) -> dict[bytes, CursorPosition]:
+        """Return up to `most` wanted cursors with `prefix` after a key. Raises CursorTableError."""
         query = (
             "SELECT key, offset, stream, deletion, copied FROM cursors WHERE key >= ? AND key > ? AND key < "
             "? ORDER BY key"
         )
-        found: dict[bytes, Position] = {}
-        try:
+        found: dict[bytes, CursorPosition] = {}
+        with self._converting_errors():
             # Keys are UTF-8, in which no byte is 255.
             for key, *position in self._database.execute(query, (prefix, after, prefix + b"\xff")):
                 if wanted(key):
-                    found[key] = Position(*position)
+                    found[key] = CursorPosition(*position)
                     if len(found) == most:
                         break
-        except self._errors as error:
-            raise self._failed(error) from error
         return found
 
-    def _failed(self, error: Exception) -> TableError:
-        return TableError(
-            "cursors that do not fit into cursors.index.max.bytes cannot be kept in "
-            f"{self._path.parent}: {error}"
-        )
+    @contextmanager
+    def _converting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (self._errors, OSError) as error:
+            raise CursorTableError(
+                "cursors that do not fit into cursors.index.max.bytes cannot be kept in "
+                f"{self._path.parent}: {error}"
+            ) from error

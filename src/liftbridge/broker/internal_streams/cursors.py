@@ -1,22 +1,21 @@
 """Cursors: named positions that clients store in the stream `__cursors`.
 
-Each cursor is a message. Its key identifies the cursor, and the CRC-32 of the key selects the partition, as
-in the clients. The newest message of a key is valid. Compaction keeps only that one, so the log grows with
-the number of cursors.
+Each cursor is a message. Its key identifies the cursor, and the key's CRC-32 selects the partition, as in
+the clients. The newest message for a key holds its value. Compaction keeps only that one, so the size of the
+log depends on the number of cursors. A position belongs to one stream, and not to later streams with the
+same name (`cursor_positions.py`).
 
-A position belongs to one stream, not to later streams with the same name (`cursor_positions.py`).
+To set a cursor, the server publishes it and waits for an ack with the policy `ALL`, so on return the position
+is committed under the stream's sync policy. To fetch a cursor, the server verifies that it still leads the
+partition, and then reads an in-memory index (`cursor_index.py`).
 
-To set a cursor, the server publishes it and waits for an ack with the policy `ALL`. On return, the position
-is committed under the sync policy of the stream. To fetch a cursor, the server first checks that it still
-leads the partition, and then reads an index in memory (`cursor_index.py`).
-
-Concurrent sets of one cursor run one after the other, so the last one that is answered is also the last one
-in the log. Sets of different cursors share disk syncs like other messages. If NATS loses a message, or the
-partition was not subscribed, the message is sent again. Storing the same position twice is harmless.
+Concurrent sets of the same cursor are serialized, so the last one to return is also the last one in the log.
+Sets of different cursors share disk syncs like other messages. If NATS loses a message, or the partition was
+not subscribed, the message is resent; storing the same position twice is harmless.
 
 Invariants:
-- A fetch returns the position of the last answered set or a later one, until the stream is deleted.
-- Locks exist only during the calls that use them. The indexes have a size limit.
+- A fetch returns the position of the last completed set or a later one, until the stream is deleted.
+- Locks exist only during the calls that use them, and the indexes have a size limit.
 
 Tests: tests/system/server/test_server_cursors.py.
 """
@@ -40,13 +39,13 @@ from liftbridge.broker.internal_streams.creation import InternalPartitions, NotP
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex, CursorsDamagedError
 from liftbridge.broker.internal_streams.cursor_positions import (
     CursorKey,
-    Position,
+    CursorPosition,
     encode,
     is_current,
     is_obsolete,
     new_position,
 )
-from liftbridge.broker.internal_streams.publisher import InternalPublisher, NotStoredError
+from liftbridge.broker.internal_streams.publisher import InternalPublisher, MessageNotStoredError
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.groups import Group
@@ -59,15 +58,17 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.words import GROUP_CURSORS
 
 # The timeout of a call without a deadline.
-TIMEOUT_SECONDS = 5.0
-# How many positions of one cursor are stored at a time. They share disk syncs.
+DEFAULT_TIMEOUT = 5.0
+# How many positions are stored concurrently, so that they share disk syncs.
 POSITIONS_AT_ONCE = 64
-# A position without an ack is sent again after this time.
-AGAIN_SECONDS = 1.0
-# The limit for stream and cursor id together, because every index and every message has the key.
+# How long to wait for an ack before resending a position.
+ACK_TIMEOUT = 1.0
+# The size limit for stream name and cursor id together, because every index and message holds the key.
 MAX_KEY_BYTES = 4096
-NONE_SET = -1
-SWITCH_ON = "set cursors.stream.partitions to 1 or more in the configuration of a server, and restart it"
+NO_POSITION = -1
+ENABLE_CURSORS_ADVICE = (
+    "set cursors.stream.partitions to 1 or more in the configuration of a server, and restart it"
+)
 # Call metadata of `SetCursor` with the `creationTimestamp` of the stream that the client has read. Without
 # it, the position belongs to the stream that exists when the call arrives.
 CREATED = "liftbridge-stream-created"
@@ -78,20 +79,20 @@ _logger = logging.getLogger("liftbridge.cursors")
 
 
 @dataclass
-class _KeyLock:
+class _CursorLock:
     """The lock of one cursor, with the number of calls that hold it or wait for it."""
 
     lock: trio.Lock = field(default_factory=trio.Lock)
     calls: int = 0
 
 
-class Cursors:
-    """All cursors that this server leads.
+class CursorStore:
+    """The store of named cursors, which serves the partitions of `__cursors` that this server leads.
 
     Arguments:
         refresh: waits until `state` has all committed operations, or raises MetadataError.
         max_bytes: the memory limit for all indexes together.
-        directory: where the indexes store cursors that exceed it.
+        directory: where the indexes keep the cursors that exceed that limit.
     """
 
     def __init__(
@@ -110,7 +111,7 @@ class Cursors:
         self._max_bytes = max_bytes
         self._directory = directory
         self._indexes: dict[int, CursorIndex] = {}
-        self._turns: dict[bytes, _KeyLock] = {}
+        self._locks: dict[bytes, _CursorLock] = {}
 
     async def set(
         self,
@@ -123,20 +124,17 @@ class Cursors:
         metadata: Metadata = (),
         instance: str = "",
     ) -> None:
-        """Store a position. On return it is committed.
+        """Store a position and wait until it is committed. Raises RpcFailedError.
 
         Arguments:
-            stream, partition: the partition of the position. It need not exist.
-            cursor_id: the name of the cursor.
+            stream, partition: the partition to which the position refers. It need not exist.
             offset: the position, any int64.
-            deadline: whether the caller has set a deadline, which then limits the call.
+            deadline: whether the client has set a deadline, which then replaces the server's timeout.
             metadata: the call metadata, in which `CREATED` may identify the stream.
-            instance: of the member that stores a position of its group, as in `JoinConsumerGroup`.
-
-        Raises RpcFailedError with the status for the client.
+            instance: for a group position, the member's instance id from `JoinConsumerGroup`.
         """
         key = cursor_key(stream, partition, cursor_id)
-        async with _bounded(deadline, "stored"), self._turn(key):
+        async with _bounded(deadline, "stored"), self._locked(key):
             cursors, number = self._find(key)
             await self._leading(number)
             await self._check_stream(stream, metadata)
@@ -148,13 +146,13 @@ class Cursors:
     async def _store_led(
         self, cursors: Stream, number: int, cursor: CursorKey, offset: int, *, copied: bool = False
     ) -> None:
-        """Store a position in a partition that this server leads. The caller has the turn of the cursor."""
+        """Store a position in a locally led partition. The caller must hold the cursor's lock."""
         cursor_id, stream, partition = cursor
         key = cursor_key(stream, partition, cursor_id)
         position = new_position(self._state, stream, offset)._replace(copied=copied)
         value = encode(stream, partition, cursor_id, position)
         stored_at = await self._store(cursors, number, key, value, self._leading)
-        # This only saves a read: an index reads missing messages from the log before it answers.
+        # This only saves a read: the index catches up with the log before every fetch.
         leader, index = self._partitions.find(CURSORS_STREAM, number), self._indexes.get(number)
         if leader is not None and index is not None and index.is_of(leader):
             index.stored(stored_at, key, position)
@@ -166,13 +164,19 @@ class Cursors:
             _, number = self._find(key)
             return (await self._fetch(number, key, stream)).offset
 
-    async def _fetch(self, number: int, key: bytes, stream: str) -> Position:
+    async def _fetch(self, number: int, key: bytes, stream: str) -> CursorPosition:
         found = await self.read(number, lambda index: index.fetch(key))
-        return found if found is not None and is_current(self._state, stream, found) else Position(NONE_SET)
+        return (
+            found
+            if found is not None and is_current(self._state, stream, found)
+            else CursorPosition(NO_POSITION)
+        )
 
     async def put(self, stream: str, partition: int, cursor_id: str, offset: int) -> None:
-        """Store a position, whichever server leads the cursors. As `set`, but without the order that `set`
-        keeps: nobody else may set this cursor at the same time."""
+        """Store a position, whichever server leads its partition of `__cursors`.
+
+        Unlike `set`, this is not serialized, so nothing else may set the same cursor concurrently.
+        """
         key = cursor_key(stream, partition, cursor_id)
         async with _bounded(False, "stored"):
             cursors, number = self._find(key)
@@ -180,17 +184,16 @@ class Cursors:
             await self._store(cursors, number, key, value, self._partitions.receiving)
 
     async def put_all(self, cursor_id: str, positions: Mapping[tuple[str, int], int]) -> None:
-        """Store the positions of one cursor in many partitions, as `put` does. Raises the first error after
-        all others are stored."""
+        """Store one cursor in many partitions with `put`. Raises the first error at the end."""
         await finish_all(partial(self.put, *where, cursor_id, at) for where, at in positions.items())
 
     async def store_missing(
         self, cursor_id: str, positions: Mapping[tuple[str, int], int], *, copied: bool = False
     ) -> None:
-        """Store the positions of one cursor in partitions where it has none. This server has to lead the
-        cursors. Errors are those of `put_all`.
+        """Store one cursor in those partitions where it has no position yet. Raises like `put_all`.
 
-        `copied` is for the positions that a mirror copies. They also replace earlier copies.
+        This server must lead the affected partitions of `__cursors`. With `copied`, the positions come from a
+        mirror's source, and also replace positions that were copied earlier.
         """
         await finish_all(
             partial(self._store_if_missing, CursorKey(cursor_id, *where), offset, copied)
@@ -199,30 +202,31 @@ class Cursors:
 
     async def _store_if_missing(self, cursor: CursorKey, offset: int, copied: bool) -> None:
         key = cursor_key(cursor.stream, cursor.partition, cursor.cursor_id)
-        async with _bounded(False, "stored"), self._turn(key):
+        async with _bounded(False, "stored"), self._locked(key):
             cursors, number = self._find(key)
             stored = await self._fetch(number, key, cursor.stream)
-            if stored.offset != offset and (stored.offset == NONE_SET or (copied and stored.copied)):
+            if stored.offset != offset and (stored.offset == NO_POSITION or (copied and stored.copied)):
                 await self._store_led(cursors, number, cursor, offset, copied=copied)
 
     async def _check_stream(self, name: str, metadata: Metadata) -> None:
-        """Find the stream that has the name now, and refuse a position in an earlier one."""
+        """Raise NOT_FOUND if the client's position refers to an earlier, deleted stream of the same name."""
         created = next((value for key, value in metadata if key == CREATED), None)
         if created is not None and created == self._created(name):
             return
-        await self._know_newest()
+        await self._refresh_metadata()
         if created is not None and created != self._created(name):
             text = f"the stream {shown(name)} that the position is in was deleted"
             raise rpc_error(StatusCode.NOT_FOUND, text)
 
     async def _check_member(self, group_id: str, instance: str) -> None:
-        """Refuse a position of a member that has lost its place in the group to another run of it.
+        """Raise ABORTED if a group member has been replaced by another instance with the same consumer id.
 
-        Its successor has fetched the position after it joined. Since then this server knows of it.
+        The successor fetches the position after joining, which brings this server's metadata up to date. The
+        old instance therefore cannot overwrite a position that the successor has read.
         """
         if self._may_store(group_id, instance):
             return
-        await self._know_newest()
+        await self._refresh_metadata()
         if not self._may_store(group_id, instance):
             text = (
                 f"this run of the consumer is no member of group {shown(group_id)} any more; another run may "
@@ -232,14 +236,14 @@ class Cursors:
 
     def _may_store(self, group_id: str, instance: str) -> bool:
         group: Group | None = self._state.groups.get(group_id)
-        # Members of other clients have no instance.
+        # Members that use other client libraries have no instance id.
         return group is None or any(each.instance in ("", instance) for each in group.members.values())
 
     def _created(self, name: str) -> str | None:
         stream = self._state.streams.get(name)
         return None if stream is None else str(stream.creation_ns)
 
-    async def _know_newest(self) -> None:
+    async def _refresh_metadata(self) -> None:
         """Apply all metadata operations that were committed before the call."""
         try:
             await self._refresh.ask()
@@ -248,9 +252,11 @@ class Cursors:
             raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
     async def read(self, number: int, use: Callable[[CursorIndex], Awaitable[T]]) -> T:
-        """Use the index of a partition of `__cursors` that this server leads. It has everything that was
-        answered before. Raises RpcFailedError."""
-        await self._know_newest()
+        """Call `use` with the index of a locally led partition of `__cursors`. Raises RpcFailedError.
+
+        The index reflects every position whose set has completed.
+        """
+        await self._refresh_metadata()
         while True:
             leader = await self._leading(number)
             if not leader.established:
@@ -278,12 +284,12 @@ class Cursors:
                 _logger.warning("cursors in partition %d could not be read: %s", model.id, error)
 
     def _find(self, key: bytes) -> tuple[Stream, int]:
-        """Return the cursors stream and the partition of a key."""
+        """Return the stream `__cursors` and the partition that stores a key."""
         cursors = self._state.streams.get(CURSORS_STREAM)
         if cursors is None:
             raise rpc_error(
                 StatusCode.INTERNAL,
-                f"cursors are off, there is no stream {CURSORS_STREAM}; {SWITCH_ON}",
+                f"cursors are off, there is no stream {CURSORS_STREAM}; {ENABLE_CURSORS_ADVICE}",
             )
         return cursors, zlib.crc32(key) % len(cursors.partitions)
 
@@ -315,10 +321,10 @@ class Cursors:
         """Store a message and return its offset. `wait_ready` waits until the partition receives messages."""
         while True:
             await wait_ready(number)
-            with trio.move_on_after(AGAIN_SECONDS):
+            with trio.move_on_after(ACK_TIMEOUT):
                 try:
                     ack = await self._publisher.publish(cursors, number, key=key, value=value)
-                except NotStoredError as error:
+                except MessageNotStoredError as error:
                     current = self._state.streams.get(CURSORS_STREAM)
                     if current is not None and current.partitions[number].paused:
                         continue  # it was paused meanwhile, and `wait_ready` resumes it
@@ -328,21 +334,20 @@ class Cursors:
                 return ack.offset
 
     @asynccontextmanager
-    async def _turn(self, key: bytes) -> AsyncIterator[None]:
-        turn = self._turns.setdefault(key, _KeyLock())
-        turn.calls += 1
+    async def _locked(self, key: bytes) -> AsyncIterator[None]:
+        entry = self._locks.setdefault(key, _CursorLock())
+        entry.calls += 1
         try:
-            async with turn.lock:
+            async with entry.lock:
                 yield
         finally:
-            turn.calls -= 1
-            if not turn.calls:
-                del self._turns[key]
+            entry.calls -= 1
+            if not entry.calls:
+                del self._locks[key]
 
 
 async def finish_all(calls: Iterable[Callable[[], Awaitable[None]]]) -> None:
-    """Make calls that store positions, some at a time. Raises the first RpcFailedError after all have
-    ended."""
+    """Run calls with limited concurrency, and raise the first RpcFailedError after all have finished."""
     limiter = trio.CapacityLimiter(POSITIONS_AT_ONCE)
     errors: list[RpcFailedError] = []
 
@@ -361,7 +366,7 @@ async def finish_all(calls: Iterable[Callable[[], Awaitable[None]]]) -> None:
 
 
 def partition_of_cursor(stream: str, partition: int, cursor_id: str, count: int) -> int:
-    """Return the partition of a cursor, of `count`."""
+    """Return which of the `count` partitions of `__cursors` stores a cursor."""
     return zlib.crc32(cursor_key(stream, partition, cursor_id)) % count
 
 
@@ -370,7 +375,7 @@ def cursor_key(stream: str, partition: int, cursor_id: str) -> bytes:
     if not stream or not cursor_id:
         raise rpc_error(StatusCode.INVALID_ARGUMENT, "a cursor needs a stream and a cursorId")
     if "," in stream:
-        # No stream has such a name, and the key could be equal to that of another cursor.
+        # No stream can have such a name, and the key could collide with that of another cursor.
         raise rpc_error(StatusCode.INVALID_ARGUMENT, f"the stream {shown(stream)} has a comma in its name")
     key = f"{cursor_id},{stream},{partition}".encode()
     if len(key) > MAX_KEY_BYTES:
@@ -384,8 +389,8 @@ def cursor_key(stream: str, partition: int, cursor_id: str) -> bytes:
 @asynccontextmanager
 async def _bounded(deadline: bool, done: str) -> AsyncIterator[None]:
     """Apply the server's timeout if the caller has set no deadline."""
-    with trio.move_on_after(inf if deadline else TIMEOUT_SECONDS) as scope:
+    with trio.move_on_after(inf if deadline else DEFAULT_TIMEOUT) as scope:
         yield
     if scope.cancelled_caught:
-        text = f"the cursor could not be {done} within {TIMEOUT_SECONDS:g} seconds"
+        text = f"the cursor could not be {done} within {DEFAULT_TIMEOUT:g} seconds"
         raise rpc_error(StatusCode.INTERNAL, text)

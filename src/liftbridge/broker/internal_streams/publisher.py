@@ -26,39 +26,37 @@ from liftbridge.native._wire import CollectingSink, decode_ack_envelope
 from liftbridge.proto import api_pb2
 
 
-class NotStoredError(Exception):
-    """The stream has probably not stored the message. The text has the reason."""
+class MessageNotStoredError(Exception):
+    """The internal stream has probably not stored the message."""
 
 
-class TooLargeError(NotStoredError):
+class MessageTooLargeError(MessageNotStoredError):
     """The message exceeds the limit of NATS or of the partition."""
 
 
 @dataclass
-class _Waiting:
-    """A message that waits for its ack."""
-
+class _PendingAck:
     stream: str
     arrived: trio.Event = field(default_factory=trio.Event)
     ack: api_pb2.Ack | None = None
 
 
 class InternalPublisher:
-    """Publishes through the NATS connection of `publisher`."""
+    """The publisher of messages to internal streams. It uses the NATS connection of `publisher`."""
 
     def __init__(self, publisher: Publisher, namespace: str) -> None:
         self._publisher = publisher
         self._prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
         self._sink = CollectingSink(self)
         self._numbers = itertools.count(1)
-        self._waiting: dict[bytes, _Waiting] = {}
+        self._waiting: dict[bytes, _PendingAck] = {}
 
     async def start(self) -> None:
         """Subscribe to the inboxes. Call this once, before the first publish. Raises NatsPermissionError."""
         await self._publisher.connection.subscribe(f"{self._prefix}.*", self._sink)
 
     def on_messages(self) -> None:
-        """Process acks. The connection calls this."""
+        """Match incoming acks to waiting callers. The NATS connection calls this."""
         for subject, _, payload in self._sink.take():
             waiting = self._waiting.get(subject)
             ack = None if waiting is None else _ack_of(payload)
@@ -77,37 +75,39 @@ class InternalPublisher:
     ) -> api_pb2.Ack | None:
         """Publish a message and return the ack of the stream. With the policy NONE, return None at once.
 
-        This waits without a limit, so the caller has to set a deadline. Raises NotStoredError.
+        This waits without a limit, so the caller has to set a deadline. Raises MessageNotStoredError.
         """
         inbox = f"{self._prefix}.{next(self._numbers)}"
         subject = stream.partition_subject(partition_id)
         message = api_pb2.Message(
             key=key, value=value, stream=stream.name, subject=subject, ackInbox=inbox, ackPolicy=policy
         )
-        waiting = self._waiting[inbox.encode()] = _Waiting(stream.name)
+        waiting = self._waiting[inbox.encode()] = _PendingAck(stream.name)
         try:
             await self._publisher.publish(subject, message)
             if policy == api_pb2.NONE:
                 return None
             await waiting.arrived.wait()
         except PublishRefusedError as error:
-            raise TooLargeError(str(error)) from error
+            raise MessageTooLargeError(str(error)) from error
         except NatsUnavailableError as error:
-            raise NotStoredError(str(error)) from error
+            raise MessageNotStoredError(str(error)) from error
         finally:
             del self._waiting[inbox.encode()]
         ack = waiting.ack
         assert ack is not None, "an inbox was woken without an ack"
         if ack.ackError == api_pb2.Ack.TOO_LARGE:
-            raise TooLargeError("the message is larger than clustering.replication.max.bytes allows")
+            raise MessageTooLargeError("the message is larger than clustering.replication.max.bytes allows")
         if ack.ackError != api_pb2.Ack.OK:
             reason = f": {ack.reason}" if ack.reason else ""
-            raise NotStoredError(f"the leader of stream {stream.name} could not store the message{reason}")
+            raise MessageNotStoredError(
+                f"the leader of stream {stream.name} could not store the message{reason}"
+            )
         return ack
 
 
 def _ack_of(payload: bytes) -> api_pb2.Ack | None:
-    """Decode the ack in an envelope. None for an invalid one, because anybody can write to an inbox."""
+    """Decode the ack in an envelope. Returns None if it is invalid, since anyone can publish to an inbox."""
     data = decode_ack_envelope(payload)
     try:
         return None if data is None else api_pb2.Ack.FromString(data)

@@ -1,7 +1,7 @@
-"""Mirrors: read-only streams that copy a stream of another cluster, the source.
+"""Mirrors: read-only streams that copy a stream from another cluster, the source.
 
-The leader of each partition subscribes to the source like a client (`copier.py`), over connections that all
-mirrors of that source share (`sources.py`). `follower.py` copies what a stream has besides messages.
-`creation.py` and `promotion.py` answer operators, and `part.py`
-runs a copier wherever the metadata asks for one.
+The leader of each partition subscribes to the source like a client (`copier.py`), over connections shared by
+all mirrors of that source (`sources.py`), and appends the messages (`target.py`). `state_copier.py` copies
+settings, consumer state and erasures. `creation.py` and `promotion.py` serve operators, and `part.py` starts
+and stops the copiers according to the metadata.
 """

@@ -1,7 +1,7 @@
-"""Creates mirrors, and gives them the partitions and the dead-letter stream that their sources get later.
+"""Creates mirrors, and adds the partitions and the dead-letter stream that their sources gain later.
 
 Invariants:
-- A mirror is readonly and without a NATS subscription from its first operation on.
+- A mirror is read-only and has no NATS subscription from the moment it is created.
 - The mirror of an encrypted stream is encrypted, unless its creator has asked for plain text.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/server/test_server_mirror_state.py.
@@ -18,10 +18,10 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.mirror_sources import MirrorSource
 from liftbridge.broker.config.partition_settings import complete_settings
-from liftbridge.broker.internal_streams.cursors import SWITCH_ON
+from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.mirrors.faults import MirrorError, source_error
-from liftbridge.broker.mirrors.sources import OPTIONS, Sources, SourceStream
+from liftbridge.broker.mirrors.errors import MirrorError, source_error
+from liftbridge.broker.mirrors.sources import OPTIONS, SourceRegistry, SourceStream
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.stream_state.description import (
@@ -60,8 +60,8 @@ _logger = logging.getLogger("liftbridge.mirrors")
 
 
 @dataclass(frozen=True)
-class _Definition:
-    """A mirror to create."""
+class _MirrorDefinition:
+    """The parameters with which a mirror will be created."""
 
     name: str
     subjects: tuple[str, ...]
@@ -72,17 +72,19 @@ class _Definition:
     mirror: Mirror
 
 
-class Creation:
-    """Creates and grows mirrors. All methods raise MetadataError."""
+class MirrorCreator:
+    """The handler that creates mirrors and adds partitions to them. All methods raise MetadataError."""
 
-    def __init__(self, config: Config, controller: Controller, streams: Streams, sources: Sources) -> None:
+    def __init__(
+        self, config: Config, controller: Controller, streams: Streams, sources: SourceRegistry
+    ) -> None:
         self._config, self._controller, self._sources = config, controller, sources
         self._streams = streams
 
     async def create(
         self, request: cluster_pb2.CreateMirrorRequest, overrides: StreamSettings
     ) -> cluster_pb2.CreateMirrorResponse:
-        """Create a mirror, or only check that. Its source has to answer."""
+        """Create a mirror or, with `dry_run`, only validate the request. The source must be reachable."""
         original = request.source_stream or request.stream
         if not is_stream_name(original) or original in RESERVED_NAMES:
             raise invalid(f"{shown(original)} is not the name of a stream that can be mirrored")
@@ -105,7 +107,8 @@ class Creation:
             source=source.name, warnings=self._warnings(wanted.name, exported), dry_run=request.dry_run
         )
         stream = self._controller.state.streams.get(wanted.name)
-        # The mirror of a dead-letter stream may have appeared by itself, a moment after that of its parent.
+        # The mirror of a dead-letter stream may already have been created automatically, just after
+        # its parent.
         if not (_copies(stream, wanted.mirror) and has_server_subject(wanted.name, wanted.subjects[0])):
             self._check(wanted)
             if request.dry_run:
@@ -117,7 +120,7 @@ class Creation:
         return response
 
     async def _export(self, source: MirrorSource, name: str) -> ExportedStream:
-        """Return all of a stream but its messages. Raises MirrorError."""
+        """Fetch the description and state of a stream from a source. Raises MirrorError."""
         async with self._sources.router(source) as router:
             try:
                 router.forget(name)
@@ -129,7 +132,7 @@ class Creation:
                 raise MirrorError(Cause.MIRROR_UNREACHABLE, reason) from error
 
     def carried(self, description: backup_pb2.Stream, overrides: StreamSettings) -> StreamSettings:
-        """Return the own settings of a mirror in this cluster."""
+        """Return the explicit settings that a mirror needs in this cluster to behave like its source."""
         return carried_settings(
             description,
             overrides,
@@ -146,9 +149,10 @@ class Creation:
         overrides: StreamSettings,
         subject: str = "",
         replicas: int = 0,
-    ) -> _Definition:
+    ) -> _MirrorDefinition:
         definition, subjects = definition_of(description), subjects_of(description)
-        # Under another name, it would get the messages of its original after a promotion.
+        # A renamed mirror gets its own subject, or it would receive the original's messages after
+        # a promotion.
         own_subject = subject or ("" if name == description.name else name)
         if not subject and name.endswith(DEAD_LETTER_SUFFIX):
             own_subject = moved_subject(description, name, self._controller.namespace) or own_subject
@@ -156,8 +160,9 @@ class Creation:
         if self._controller.state.in_effect(FOLLOWING_LEVEL):
             own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
             followed = Followed(subjects, frozenset(own), all_state=description.has_all_state)
-        servers = self._controller.planned_brokers  # one that is down now must not cost a replica for ever
-        return _Definition(
+        # A temporary outage must not reduce the replication factor for good.
+        servers = self._controller.planned_brokers
+        return _MirrorDefinition(
             name,
             (own_subject,) if own_subject else subjects,
             definition.group,
@@ -168,14 +173,17 @@ class Creation:
         )
 
     def _warnings(self, name: str, exported: ExportedStream) -> Iterator[str]:
-        """Yield what a mirror in this cluster would not copy."""
+        """Yield a warning for each kind of data that a mirror in this cluster would not copy."""
         if not self._controller.state.in_effect(FOLLOWING_LEVEL):
             yield (
                 "until the upgrade of this cluster is finished, the mirror copies only messages, and no "
                 "positions, queues, erasures or later settings; see `liftbridge cluster status`"
             )
         elif CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
-            yield f"this cluster has no cursors, so the mirror copies no positions and no queues; {SWITCH_ON}"
+            yield (
+                "this cluster has no cursors, so the mirror copies no positions and no queues; "
+                f"{ENABLE_CURSORS_ADVICE}"
+            )
         dead = self._controller.state.streams.get(name + DEAD_LETTER_SUFFIX)
         if dead is not None and dead.mirror is None and exported.has("queue"):
             yield (
@@ -191,7 +199,7 @@ class Creation:
                 "--encryption if the stream is encrypted, or allow the login DescribeStreams"
             )
 
-    def _check(self, wanted: _Definition) -> None:
+    def _check(self, wanted: _MirrorDefinition) -> None:
         self._check_room(wanted.partitions)
         self._controller.check_creation(
             name=wanted.name,
@@ -202,7 +210,7 @@ class Creation:
             is_copy=True,
         )
 
-    async def _create(self, wanted: _Definition) -> Stream:
+    async def _create(self, wanted: _MirrorDefinition) -> Stream:
         stream = await self._controller.create_stream(
             name=wanted.name,
             subject=wanted.subjects[0],
@@ -221,8 +229,10 @@ class Creation:
     async def follow_dead_letters(
         self, parent: Stream, source: SourceStream, exported: ExportedStream
     ) -> Stream | None:
-        """Return the mirror of the source's dead-letter stream, which is created if necessary. None if the
-        source has none. Also raises MirrorError and LiftbridgeError."""
+        """Return the mirror of the source's dead-letter stream, creating it if necessary.
+
+        Returns None if the source has no such stream. Also raises MirrorError and LiftbridgeError.
+        """
         name, original = parent.name + DEAD_LETTER_SUFFIX, source.name + DEAD_LETTER_SUFFIX
         found = (await source.client.metadata([original])).streams.get(original)
         if found is None or not (exported.has("queue") or has_server_subject(original, found.subject)):
@@ -279,7 +289,7 @@ class Creation:
 
 
 def _copies(stream: Stream | None, wanted: Mirror) -> bool:
-    """Whether a stream is a mirror of the same original."""
+    """Return whether a stream is a mirror of the same original as `wanted`."""
     mirror = None if stream is None else stream.mirror
     identity = wanted.source, wanted.stream, wanted.creation_ns
     return mirror is not None and (mirror.source, mirror.stream, mirror.creation_ns) == identity

@@ -1,13 +1,14 @@
-"""Decides whether a partition of a mirror may continue with what its source has now.
+"""Decides whether the log of a mirror's partition is still consistent with that of its source.
 
-An unclean election or a lost disk can cut off the end of the source's log. New messages then get offsets that
-the mirror has given to others. So each subscription begins with the last message of the mirror, the anchor.
-If the source has the same message there, both logs are the same up to it.
+An unclean election or a lost disk can truncate the source's log. New messages then reuse offsets that the
+mirror has assigned to other messages. Each subscription therefore starts at the mirror's last message, the
+anchor. If the source has the same message at that offset, the logs are identical up to there.
 
-Retention, compaction or a purge may have removed the anchor on either side. Then the mirror continues unless
-the source reports an unclean election that no comparison has covered yet. Earlier versions report none.
+Retention, compaction or a purge may have removed the anchor on either side. The mirror then continues,
+unless the source reports an unclean election that no comparison has covered yet. Earlier versions do not
+report unclean elections.
 
-Invariant: nothing is appended behind the anchor before `confirmed` is true.
+Invariant: nothing is appended after the anchor until `confirmed` is true.
 """
 
 from __future__ import annotations
@@ -18,19 +19,18 @@ from liftbridge.proto import api_pb2
 
 
 class DivergedError(Exception):
-    """The source has another history than the mirror. The text completes "the source ..."."""
+    """The source's log has diverged from the mirror's. The message completes the phrase "the source ..."."""
 
 
 class History:
-    """The comparison at the start of one subscription.
+    """The comparison of a mirror's log with its source at the start of one subscription.
+
+    `confirmed` becomes true when the mirror may continue.
 
     Arguments:
-        anchor: the last message of the mirror. None if it has none.
+        anchor: the last message of the mirror, or None if it has none.
         next_offset: the next offset of the mirror.
         doubtful: whether the source has had an unclean election since the last comparison.
-
-    Attributes:
-        confirmed: whether the mirror may continue.
     """
 
     def __init__(self, anchor: api_pb2.Message | None, next_offset: int, *, doubtful: bool) -> None:
@@ -41,20 +41,21 @@ class History:
         self._doubtful = doubtful
 
     def check_end(self, source_next: int) -> None:
-        """Compare the ends of both logs, before any message. Raises DivergedError.
+        """Compare the end offsets of both logs, before any message arrives. Raises DivergedError.
 
-        Without an unclean election, a shorter log proves nothing: its leader may have been deposed.
+        Without an unclean election, a shorter source log proves nothing, because it may be that of
+        a deposed leader.
         """
         if self._doubtful and not self.confirmed:
             if 0 < source_next < self._next_offset:
                 lost = f"{source_next} to {self._next_offset - 1}"
                 raise DivergedError(f"has lost the offsets {lost} in an unclean election")
-            # Behind an anchor that is not at the end, the source may have other messages than the mirror had.
+            # If the anchor is not the mirror's last offset, the source may have different messages after it.
             if self._anchor is None or self._start + 1 < self._next_offset or source_next == 0:
                 self._continue_without_anchor()
 
     def check_messages(self, messages: Sequence[api_pb2.Message]) -> None:
-        """Check messages that have arrived. Raises DivergedError."""
+        """Compare the first message of the subscription with the anchor. Raises DivergedError."""
         if self.confirmed or not messages:
             return
         first, anchor = messages[0], self._anchor
@@ -67,7 +68,7 @@ class History:
         self.confirmed = True
 
     def check_gap(self, following: int) -> None:
-        """The source has no more messages below an offset. Raises DivergedError."""
+        """Handle the report that the source has no more messages below `following`. Raises DivergedError."""
         if not self.confirmed and following > self._start:
             self._continue_without_anchor()
 

@@ -1,8 +1,8 @@
-"""Finds the messages that a source has erased while its mirror was not listening.
+"""Finds the messages that a source erased while its mirror was disconnected.
 
 A source remembers only its latest erasures. If it has forgotten some that the mirror never saw, the mirror
-reads the partition again, and erases every message that the source does not have any more. It cannot tell
-those from messages that the source has compacted, and errs on the side of erasing.
+rereads the partition and erases every message that the source no longer has. It cannot distinguish erased
+messages from compacted ones, and errs on the side of erasing.
 
 Tests: tests/system/server/test_server_mirror_state.py.
 """
@@ -19,8 +19,10 @@ from liftbridge.broker.stream_state.messages import offset_of
 async def absent_ranges(
     client: lc.Client, stream: str, partition: int, end: int
 ) -> AsyncGenerator[range, None]:
-    """Yield the offsets below `end` that have no message in the source, apart from those that retention or a
-    purge has removed. Raises LiftbridgeError."""
+    """Yield the ranges below `end` that have no messages in the source. Raises LiftbridgeError.
+
+    Ranges that retention or a purge has removed are not included.
+    """
     expected = 0
     removed: list[lc.Gap] = []
 

@@ -1,12 +1,12 @@
-"""The part of the server that runs mirrors: a task for each partition of a mirror that it leads.
+"""The service that runs mirrors, with one task for each mirror partition that this server leads.
 
-The task lives as long as the metadata names this server as the leader. Within that time, the partition may
-fail, be paused and be opened again, and each of its leaderships gets a new copier. That of partition 0 also
-gets a follower.
+A task lives as long as the metadata names this server as the leader. During that time the partition may
+fail, be paused and be reopened, and each new leader role gets a new message copier. Partition 0 also gets
+a state copier.
 
 Invariants:
-- A partition has at most one task here, and the next one starts when it has ended.
-- A server without mirrors has no task but the one that waits for a change.
+- A partition has at most one task on this server, and the next one starts only after it has ended.
+- On a server without mirrors, the only task is the one that waits for metadata changes.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
@@ -24,14 +24,14 @@ import trio
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.config.mirror_sources import KEY
 from liftbridge.broker.config.values import ConfigError
-from liftbridge.broker.mirrors.copier import QUIET_SECONDS, Copier
-from liftbridge.broker.mirrors.creation import Creation
-from liftbridge.broker.mirrors.ends import Ends
-from liftbridge.broker.mirrors.faults import START_ANEW, MirrorError
-from liftbridge.broker.mirrors.follower import Follower, Services
-from liftbridge.broker.mirrors.promotion import Promotion
-from liftbridge.broker.mirrors.sources import Sources
-from liftbridge.broker.mirrors.target import Target, report
+from liftbridge.broker.mirrors.copier import PROBLEM_DELAY, MessageCopier
+from liftbridge.broker.mirrors.creation import MirrorCreator
+from liftbridge.broker.mirrors.end_offsets import EndOffsetQuery
+from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
+from liftbridge.broker.mirrors.promotion import MirrorPromoter
+from liftbridge.broker.mirrors.sources import SourceRegistry
+from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, StateCopierDependencies
+from liftbridge.broker.mirrors.target import MirrorWriter, report
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition, State
@@ -42,40 +42,40 @@ from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.util.prometheus import Families
 
-# How often the file of the sources is looked at, while there are mirrors.
-REFRESH_SECONDS = 2.0
-# How often a task looks at a partition that it does not copy.
-WAIT_SECONDS = 0.2
+# How often the sources file is checked for changes while there are mirrors.
+SOURCES_POLL_INTERVAL = 2.0
+# How often a task checks a partition that it is not currently copying.
+PARTITION_POLL_INTERVAL = 0.2
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
 class Mirrors(Part):
-    """See the module. `creation` and `promotion` answer operators."""
+    """The service that runs the copiers of mirrors. `creation` and `promotion` handle operators' requests."""
 
     def __init__(self, parts: Parts) -> None:
         self._controller, self._streams = parts[Metadata].controller, parts[Partitions].streams
         self._max_listed = parts.config.http.metrics_max_partitions
-        self._sources = Sources(parts.config.mirrors.sources_file)
+        self._sources = SourceRegistry(parts.config.mirrors.sources_file)
         self._mirrors: set[uuid.UUID] = set()
         self._tasks: dict[PartitionKey, trio.CancelScope] = {}
         self._copiers: dict[PartitionKey, trio.CancelScope] = {}
         self._changed = trio.Event()
         self._missed = 0
-        self._followers: dict[PartitionKey, Follower] = {}
-        self.creation = Creation(parts.config, self._controller, self._streams, self._sources)
-        ends = Ends(parts, self._copiers.__contains__)
-        self.promotion = Promotion(parts, self._sources, ends, self._followers.get)
-        self._services = Services(
-            self._controller, self._sources, self.creation, ends, self._followers.__len__
+        self._state_copiers: dict[PartitionKey, MirrorStateCopier] = {}
+        self.creation = MirrorCreator(parts.config, self._controller, self._streams, self._sources)
+        ends = EndOffsetQuery(parts, self._copiers.__contains__)
+        self.promotion = MirrorPromoter(parts, self._sources, ends, self._state_copiers.get)
+        self._services = StateCopierDependencies(
+            self._controller, self._sources, self.creation, ends, self._state_copiers.__len__
         )
 
     def use_stores(self, stores: StateStores) -> None:
-        """Let mirrors copy consumer state from now on. The cursors start later than this part."""
+        """Enable the copying of consumer state, once the cursors have become available."""
         self._services.stores = stores
 
     async def start(self) -> None:
-        """Raises ServerStartError."""
+        """Read the sources file and start the copiers. Raises ServerStartError."""
         try:
             await self._sources.load()
         except ConfigError as error:
@@ -97,14 +97,15 @@ class Mirrors(Part):
 
     async def _run(self) -> None:
         while True:
-            with trio.move_on_after(REFRESH_SECONDS if self._mirrors or self._sources.failure else math.inf):
+            with trio.move_on_after(
+                SOURCES_POLL_INTERVAL if self._mirrors or self._sources.failure else math.inf
+            ):
                 await self._changed.wait()
             self._changed = trio.Event()
             self._adjust_tasks()
             await self._sources.refresh()
 
     def _adjust_tasks(self) -> None:
-        """Start and cancel tasks according to the metadata."""
         led = set[PartitionKey]()
         for stream_id in list(self._mirrors):
             stream = self._controller.state.stream_by_id(stream_id)
@@ -116,7 +117,7 @@ class Mirrors(Part):
                 if model.leader == self._controller.broker and not model.paused:
                     led.add(key)
                 if stream.mirror.stopped and key in self._copiers:
-                    self._copiers[key].cancel()  # it may wait for a source that is gone
+                    self._copiers[key].cancel()  # the copier may be waiting for a source that is gone
         for key in self._tasks.keys() - led:
             self._tasks[key].cancel()
         for key in led - self._tasks.keys():
@@ -124,7 +125,7 @@ class Mirrors(Part):
             self.tasks.start_soon(self._lead, key)
 
     async def _lead(self, key: PartitionKey) -> None:
-        """Run a copier whenever the partition leads and may copy, and otherwise say why it may not."""
+        """Run a copier whenever the partition may copy, and otherwise report why it may not."""
         stopped_since = math.inf
         with self._tasks[key]:
             while True:
@@ -132,38 +133,38 @@ class Mirrors(Part):
                 if partition is not None and (mirror := partition.stream.mirror) is not None:
                     if divergence := mirror.check_of(key[1]).divergence:
                         reason = f"the mirror has stopped, because source {mirror.source} {divergence}"
-                        report(partition, MirrorError(Cause.MIRROR_DIVERGED, reason, START_ANEW).problem)
+                        report(partition, MirrorError(Cause.MIRROR_DIVERGED, reason, RECREATE_ADVICE).problem)
                     elif not mirror.stopped:
                         await self._copy(key, partition)
-                    elif trio.current_time() >= stopped_since + QUIET_SECONDS:
+                    elif trio.current_time() >= stopped_since + PROBLEM_DELAY:
                         advice = f"run `liftbridge mirror promote {partition.stream.name}` again"
                         reason = "the mirror has stopped for a promotion, which has not ended"
                         report(partition, MirrorError(Cause.MIRROR_STOPPED, reason, advice).problem)
                     else:
                         stopped_since = min(stopped_since, trio.current_time())
-                await trio.sleep(WAIT_SECONDS)
+                await trio.sleep(PARTITION_POLL_INTERVAL)
         del self._tasks[key]
-        self._changed.set()  # this server may lead again
+        self._changed.set()  # the leadership may already have returned
 
     def _leading(self, key: PartitionKey) -> Partition | None:
-        """Return a partition if it leads a mirror now."""
+        """Return a partition if this server currently leads it as a mirror."""
         partition = self._streams.replica(key)
         if partition is None or partition.state is not State.LEADING or partition.leading is None:
             return None
         return None if partition.leading.mirror is None else partition
 
     async def _copy(self, key: PartitionKey, partition: Partition) -> None:
-        target = Target(partition, self._controller, self._note_missed)
+        target = MirrorWriter(partition, self._controller, self._note_missed)
         try:
             with trio.CancelScope() as self._copiers[key]:
                 async with trio.open_nursery() as nursery:
                     if key[1] == 0:
-                        self._followers[key] = Follower(target, self._services)
-                        nursery.start_soon(self._followers[key].run)
-                    await Copier(target, self._sources, self.creation).run()
+                        self._state_copiers[key] = MirrorStateCopier(target, self._services)
+                        nursery.start_soon(self._state_copiers[key].run)
+                    await MessageCopier(target, self._sources, self.creation).run()
                     nursery.cancel_scope.cancel()
         except Exception as error:
-            # Whatever another cluster answers must not end this server.
+            # No response from another cluster may crash this server.
             _logger.exception("mirror %s has failed", partition)
             if self._leading(key) is partition:
                 report(
@@ -173,8 +174,8 @@ class Mirrors(Part):
             return
         finally:
             del self._copiers[key]
-            self._followers.pop(key, None)
-        await trio.sleep(QUIET_SECONDS)
+            self._state_copiers.pop(key, None)
+        await trio.sleep(PROBLEM_DELAY)
 
     def _note_missed(self, offsets: int) -> None:
         self._missed += offsets
@@ -205,6 +206,6 @@ class Mirrors(Part):
                 if lag is not None:
                     lags.add(lag, **labels)
         found.gauge("mirror_lag_max", "The largest lag of a mirror that this server leads.", largest_lag)
-        found.gauge("mirror_behind_seconds_max", "The longest time that one of them is behind.", largest_age)
+        found.gauge("mirror_behind_seconds_max", "The longest time that any mirror is behind.", largest_age)
         text = "Offsets that the source of a mirror has removed before they were copied."
         found.counter("mirror_missed_total", text, self._missed)

@@ -1,16 +1,17 @@
 """Turns a mirror into an ordinary stream, and reports where its partitions ended.
 
-1. Every partition needs a leader that answers. With `catch_up`, they copy what the source has at that moment.
-   If the source answers, the consumer state is copied once more.
+1. Every partition must have a leader that responds. With `catch_up`, the leaders first copy what the source
+   has at that moment. If the source is reachable, the consumer state is copied once more.
 2. `StopMirror` ends the copying. From here on, the source is not needed.
-3. The leaders name their ends, when their copiers have ended and everything is committed.
-4. The mirror of the dead letters is promoted, so that the first worker finds it writable.
-5. `PromoteMirror` records these offsets, unless a leader has changed. New leaderships subscribe to NATS.
+3. The leaders report their end offsets, once their copiers have stopped and everything is committed.
+4. The dead-letter mirror is promoted, so that it is writable when the first worker arrives.
+5. `PromoteMirror` records the end offsets, unless a leader has changed. The new leader roles
+   subscribe to NATS.
 
-A promotion that fails in step 1 changes nothing. One that fails later leaves a stopped mirror, which has a
-problem that says so. Any server continues it when it is asked again.
+A promotion that fails in step 1 changes nothing. A later failure leaves a stopped mirror, which is reported
+as a problem. Repeating the request at any server completes the promotion.
 
-Invariant: everything up to a reported offset is committed, and the first new message comes right after it.
+Invariant: everything up to a reported offset is committed, and the first new message directly follows it.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/server/test_server_mirror_state.py.
 """
@@ -26,11 +27,11 @@ import trio
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.metadata.forwarding import NoAnswerError
 from liftbridge.broker.mirrors.creation import OLDER_SOURCE
-from liftbridge.broker.mirrors.ends import End, Ends
-from liftbridge.broker.mirrors.faults import MirrorError
-from liftbridge.broker.mirrors.follower import Follower, LastingError
-from liftbridge.broker.mirrors.sources import Sources
-from liftbridge.broker.mirrors.target import EndedError
+from liftbridge.broker.mirrors.end_offsets import EndOffsetQuery, PartitionEnd
+from liftbridge.broker.mirrors.errors import MirrorError
+from liftbridge.broker.mirrors.sources import SourceRegistry
+from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, PermanentMirrorError
+from liftbridge.broker.mirrors.target import CopyingStoppedError
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.pausing import NoRoomError
 from liftbridge.broker.parts import Parts
@@ -45,10 +46,10 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 COPY_STATE = "mirrors.copy-state"
-# How long each step waits for the leaders, and how often it asks them.
+# How long each step waits for the leaders, and how often it polls them.
 LEADERS_TIMEOUT = 10.0
 POLL_INTERVAL = 0.1
-# Without `catch_up`: how long the last copy of the consumer state may take. The source may be gone.
+# The timeout for the final copy of the consumer state without `catch_up`, when the source may be gone.
 LAST_STATE_TIMEOUT = 5.0
 
 _STILL_COPIES = "is still a mirror, and goes on copying"
@@ -62,25 +63,25 @@ _NO_STATE = (
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
-class Promotion:
-    """Promotes mirrors. `follower_of` returns the follower of a partition 0 that this server leads."""
+class MirrorPromoter:
+    """The handler of `PromoteMirror`. `state_copier_of` finds the state copier of a partition 0."""
 
     def __init__(
         self,
         parts: Parts,
-        sources: Sources,
-        ends: Ends,
-        follower_of: Callable[[PartitionKey], Follower | None],
+        sources: SourceRegistry,
+        ends: EndOffsetQuery,
+        state_copier_of: Callable[[PartitionKey], MirrorStateCopier | None],
     ) -> None:
         self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_any
         self._partitions = parts[Partitions]
-        self._sources, self._ends, self._follower_of = sources, ends, follower_of
+        self._sources, self._ends, self._state_copier_of = sources, ends, state_copier_of
         parts[Metadata].cluster.answers[COPY_STATE] = self._answer_copy_state
 
     async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> cluster_pb2.PromoteMirrorResponse:
-        """Promote a mirror, or report its promotion again. Raises MetadataError."""
+        """Promote a mirror, or repeat the result of its earlier promotion. Raises MetadataError."""
         await self._controller.refresh()
-        stream, ends = self._controller.state.stream(request.stream), dict[int, End]()
+        stream, ends = self._controller.state.stream(request.stream), dict[int, PartitionEnd]()
         response = cluster_pb2.PromoteMirrorResponse()
         if not stream.promoted_at:
             if not mirror_of(stream).stopped:
@@ -108,7 +109,7 @@ class Promotion:
         return found
 
     async def _prepare(self, stream: Stream, catch_up_seconds: float) -> list[str]:
-        """Step 1. Returns warnings."""
+        """Check the leaders and catch up with the source (step 1). Returns warnings for the operator."""
         deadline = trio.current_time() + catch_up_seconds
         goals = await self._source_ends(stream) if catch_up_seconds > 0 else {}
         await self._wait_for_ends(
@@ -120,14 +121,14 @@ class Promotion:
             seconds = max(LEADERS_TIMEOUT, deadline - trio.current_time())
             is_in_source = (mirror_of(self._current(stream)).followed or Followed()).dead_letters
             goals = await self._source_ends(dead) if goals and is_in_source else {}
-            if is_in_source and (result.lasting or not result.problem):  # the source answers
-                last = await self._copy_state(dead, None)  # its settings and erasures
+            if is_in_source and (result.lasting or not result.problem):  # the source is reachable
+                last = await self._copy_state(dead, None)  # copies its settings and erasures
                 if last.problem and not last.lasting:
                     warnings.append(
                         f"{dead.name} may still have dead letters that were just erased in the source, so "
                         f"repeat recent erasures here: {last.problem}"
                     )
-            # The login may be one that an older version has used, without rights on the dead letters.
+            # A login that was set up for an older version may lack permission to read the dead letters.
             ends = await self._wait_for_ends(dead, goals, seconds, _STILL_COPIES, unless_refused=True)
             if any(end.refused for end in ends.values()):
                 warnings.append(
@@ -136,7 +137,11 @@ class Promotion:
         return warnings
 
     async def _copy_state(self, stream: Stream, deadline: float | None) -> internal_pb2.MirrorStateResult:
-        """Have the consumer state copied now. With a deadline, that has to succeed unless it never can."""
+        """Have the leader of partition 0 copy the consumer state now.
+
+        With a deadline, retry until then and raise MetadataError if that fails, unless the
+        failure is permanent.
+        """
         result = internal_pb2.MirrorStateResult(problem="the leader of partition 0 does not answer")
         if not self._controller.state.in_effect(FOLLOWING_LEVEL):
             return internal_pb2.MirrorStateResult()
@@ -156,22 +161,22 @@ class Promotion:
         raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
 
     async def _answer_copy_state(self, payload: bytes) -> bytes:
-        """Raises OperationError for an invalid request."""
+        """Copy the consumer state on request of any server. Raises OperationError for an invalid request."""
         result = internal_pb2.MirrorStateResult(problem="partition 0 does not copy its source")
-        # A new leader starts its follower a moment later.
+        # A new leader needs a moment to start its state copier.
         key = decode_stream_id(payload), 0
         with trio.move_on_after(LAST_STATE_TIMEOUT / 5):
-            while self._follower_of(key) is None:  # noqa: ASYNC110
+            while self._state_copier_of(key) is None:  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
-        if (follower := self._follower_of(key)) is not None:
-            with suppress(EndedError):
-                await follower.poll()
-                result.problem = str(follower.failure or "")
-                result.lasting = isinstance(follower.failure, LastingError)
+        if (copier := self._state_copier_of(key)) is not None:
+            with suppress(CopyingStoppedError):
+                await copier.poll()
+                result.problem = str(copier.failure or "")
+                result.lasting = isinstance(copier.failure, PermanentMirrorError)
         return result.SerializeToString()
 
     def _dead_letters(self, stream: Stream) -> Stream | None:
-        """Return the mirror that has the dead letters of a mirror."""
+        """Return the mirror of a mirror's dead-letter stream, if there is one."""
         mirror = self._current(stream).mirror
         dead = self._controller.state.streams.get(stream.name + DEAD_LETTER_SUFFIX)
         if mirror is None or dead is None or dead.mirror is None:
@@ -181,11 +186,14 @@ class Promotion:
         is_linked = (mirror.followed or Followed()).dead_letters
         return dead if is_linked or dead_letter_namespace(dead.name, dead.subject) else None
 
-    async def _complete(self, stream: Stream) -> dict[int, End]:
-        """Steps 2 to 5. Returns the answers of the leaders, unless somebody else was faster."""
+    async def _complete(self, stream: Stream) -> dict[int, PartitionEnd]:
+        """Stop and promote a mirror (steps 2 to 5).
+
+        Returns the leaders' end offsets, or nothing if a concurrent request has promoted it first.
+        """
         if (mirror := self._current(stream).mirror) is not None and not mirror.stopped:
             await self._propose(StopMirror(stream.name, stream.stream_id))
-        ends: dict[int, End] = {}
+        ends: dict[int, PartitionEnd] = {}
         while not self._current(stream).promoted_at:
             ends = await self._wait_for_ends(stream, {}, LEADERS_TIMEOUT, _HAS_STOPPED)
             if (dead := self._dead_letters(stream)) is not None:
@@ -200,7 +208,7 @@ class Promotion:
         return ends
 
     async def _propose(self, operation: StopMirror | PromoteMirror) -> bool:
-        """Returns False if a change of leaders or another promotion has come in between."""
+        """Propose an operation. Returns False if a leader change or another promotion has intervened."""
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
@@ -211,7 +219,7 @@ class Promotion:
         return True
 
     async def _source_ends(self, stream: Stream) -> dict[int, int]:
-        """Return the offset behind the last message that each partition of the source has now."""
+        """Return the current end offset of each partition of the source."""
         try:
             async with self._sources.stream(mirror_of(stream)) as source:
                 with source.explaining():
@@ -228,10 +236,12 @@ class Promotion:
         outcome: str,
         *,
         unless_refused: bool = False,
-    ) -> dict[int, End]:
-        """Return the answers of all leaders, when they have committed up to `goals`. In a stopped mirror,
-        they have to commit everything. An error says that the stream has this `outcome`. With
-        `unless_refused`, the goals do not apply to a mirror that its source refuses."""
+    ) -> dict[int, PartitionEnd]:
+        """Wait until all leaders have committed up to `goals`, and return their end offsets.
+
+        In a stopped mirror they must commit everything. `outcome` describes the state of the stream in the
+        timeout error. With `unless_refused`, the goals are ignored if the source denies access.
+        """
         until = trio.current_time() + seconds
         while True:
             stream = self._current(stream)
@@ -244,7 +254,7 @@ class Promotion:
             if not hindrance:
                 return ends
             if trio.current_time() >= until:
-                text = f"{hindrance}; `liftbridge stream info {stream.name}` tells more. The stream {outcome}"
+                text = f"{hindrance}; see `liftbridge stream info {stream.name}`. The stream {outcome}"
                 raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
             await trio.sleep(POLL_INTERVAL)
 
@@ -257,8 +267,8 @@ class Promotion:
                     raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
 
 
-def _hindrance(stream: Stream, ends: Mapping[int, End], goals: Mapping[int, int]) -> str:
-    """Return what a promotion still waits for. Empty if nothing."""
+def _hindrance(stream: Stream, ends: Mapping[int, PartitionEnd], goals: Mapping[int, int]) -> str:
+    """Return what a promotion is still waiting for, or "" if nothing."""
     if len(goals) > len(stream.partitions):
         return f"the source has {len(goals)} partitions, and the mirror {len(stream.partitions)}"
     for model in stream.partitions:

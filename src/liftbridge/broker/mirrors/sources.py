@@ -1,12 +1,11 @@
-"""The connections to other clusters. All mirrors of a source share them.
+"""The connections to source clusters, shared by all mirrors of the same source.
 
-The file of the sources is read again when it has changed. So a new source, another address and a renewed
-login need no restart.
+The sources file is reread when it changes, so new sources, addresses and credentials need no restart.
 
 Invariants:
-- A server connects only to the addresses in that file, and to those that these servers advertise.
-- A file that cannot be used leaves the last sources in use.
-- A source has connections only while somebody uses it.
+- A server connects only to the addresses in that file, and to those that the servers there advertise.
+- If the file becomes unusable, the previous sources stay in effect.
+- Connections to a source exist only while they are in use.
 
 Tests: tests/system/server/test_server_mirrors.py.
 """
@@ -27,7 +26,7 @@ import trio
 from liftbridge.broker.config.mirror_sources import KEY, MirrorSource, read_sources
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.forwarding import LEADER_OF
-from liftbridge.broker.mirrors.faults import START_ANEW, MirrorError, source_error
+from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError, source_error
 from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream
 from liftbridge.client._client import Client
@@ -42,33 +41,31 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
 from liftbridge.util.file_state import FileState, state_of
 
-# How often a mirror asks where its source ends.
-LOOK_SECONDS = 1.0
-# On a slow connection, an answer waits behind messages. PINGs find a dead one much sooner.
-ANSWER_SECONDS = 120.0
-# How often an idle mirror asks another server of the source who leads, and how long it waits for that.
-SECOND_OPINION_SECONDS = 10.0
-OPINION_WAIT_SECONDS = 2.0
+# How often a mirror polls the source for its end offset.
+METADATA_POLL_INTERVAL = 1.0
+# This is long because a response may queue behind messages on a slow connection. PINGs detect a dead
+# connection much sooner.
+RESPONSE_TIMEOUT = 120.0
+# How often an idle mirror verifies the source's leader with another server there, and the timeout for that.
+LEADER_CHECK_INTERVAL = 10.0
+LEADER_CHECK_TIMEOUT = 2.0
 OPTIONS = Options(timeout=5.0, connect_timeout=3.0, keepalive_interval=5.0, stream_window=2 << 20)
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
 @dataclass
-class _Link:
-    """The connections to one source."""
-
+class _SourceConnections:
     router: Router
     stack: AsyncExitStack
     users: int = 0
     streams: dict[tuple[str, int], SourceStream] = field(default_factory=dict)
 
 
-class Sources:
-    """The sources of this server. `load` reads them.
+class SourceRegistry:
+    """The sources that are configured on this server, and the connections to them.
 
-    Attributes:
-        failure: why the current file cannot be used. Empty if it can.
+    Call `load` first. `failure` says why the current sources file is unusable, and is empty if it is valid.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -76,17 +73,17 @@ class Sources:
         self._path = path
         self._state: FileState | None = None
         self._sources: dict[str, MirrorSource] = {}
-        self._links: dict[MirrorSource, _Link] = {}
+        self._links: dict[MirrorSource, _SourceConnections] = {}
         self._opening = trio.Lock()
 
     async def load(self) -> None:
-        """Read the file. Raises ConfigError."""
+        """Read the sources file. Raises ConfigError."""
         if self._path is not None:
             self._state = await trio.to_thread.run_sync(state_of, self._path)
             self._sources = await trio.to_thread.run_sync(read_sources, self._path)
 
     async def refresh(self) -> None:
-        """Read the file again if it has changed."""
+        """Reread the sources file if it has changed."""
         if self._path is None or await trio.to_thread.run_sync(state_of, self._path) == self._state:
             return
         try:
@@ -98,7 +95,7 @@ class Sources:
             self.failure = ""
 
     def find(self, wanted: str) -> MirrorSource:
-        """Return the source with a name or an address. Raises MirrorError."""
+        """Look up a source by name or address. Raises MirrorError."""
         found = self._sources.get(wanted.lower())
         if found is not None:
             return found
@@ -119,18 +116,18 @@ class Sources:
         )
 
     def has(self, source: MirrorSource) -> bool:
-        """Whether the file still has a source in this form."""
+        """Return whether a source is still configured with exactly these settings."""
         return self._sources.get(source.name) == source
 
     @asynccontextmanager
     async def router(self, source: MirrorSource) -> AsyncIterator[Router]:
-        """Use the connections to a source. Raises MirrorError."""
+        """Borrow the connections to a source for the duration of the block. Raises MirrorError."""
         async with self._linked(source) as link:
             yield link.router
 
     @asynccontextmanager
     async def stream(self, mirror: Mirror) -> AsyncIterator[SourceStream]:
-        """Use the stream that a mirror copies. Raises MirrorError."""
+        """Borrow the shared handle on a mirror's source stream. Raises MirrorError."""
         source = self.find(mirror.source)
         async with self._linked(source) as link:
             key = mirror.stream, mirror.creation_ns
@@ -146,7 +143,7 @@ class Sources:
                     del link.streams[key]
 
     @asynccontextmanager
-    async def _linked(self, source: MirrorSource) -> AsyncIterator[_Link]:
+    async def _linked(self, source: MirrorSource) -> AsyncIterator[_SourceConnections]:
         async with self._opening:
             if source not in self._links:
                 tls, credentials = await trio.to_thread.run_sync(_login, source)
@@ -154,7 +151,7 @@ class Sources:
                 router = await stack.enter_async_context(
                     open_router(source.servers, tls, credentials, OPTIONS)
                 )
-                self._links[source] = _Link(router, stack)
+                self._links[source] = _SourceConnections(router, stack)
             link = self._links[source]
             link.users += 1
         try:
@@ -168,11 +165,11 @@ class Sources:
 
 
 def _login(source: MirrorSource) -> tuple[SSLContext | None, Credentials | None]:
-    """Read the files of a source. Both results read them again when they change. Raises MirrorError."""
+    """Load a source's TLS context and token, which reload themselves. Raises MirrorError."""
     key, tls = "the files for TLS", None
     try:
         if source.tls:
-            # Nobody can be asked for a pass phrase.
+            # A server cannot prompt for a pass phrase.
             tls = tls_context(ca=source.ca, certificate=source.certificate, key=source.key, password="")
         key = "the token.file"
         return tls, None if source.token_file is None else Credentials(source.token_file)
@@ -183,13 +180,13 @@ def _login(source: MirrorSource) -> tuple[SSLContext | None, Credentials | None]
 
 
 @dataclass(frozen=True)
-class Look:
-    """What one server of a source has said about a stream. It knows the offsets of its own replicas.
+class SourceMetadata:
+    """A stream's metadata from one server of a source, which knows the offsets of its own replicas only.
 
     Attributes:
-        server: its id. It leads the partition that it was asked about.
-        asked: when it was asked, by Trio's clock.
-        asked_ns: the same since the epoch.
+        server: the id of that server. It leads the partition that was requested.
+        asked: the time of the request, by Trio's clock.
+        asked_ns: the same time in ns since the epoch.
     """
 
     stream: api_pb2.StreamMetadata
@@ -198,63 +195,68 @@ class Look:
     asked_ns: int
 
     def is_from_leader(self, number: int) -> bool:
-        """Whether the server leads a partition."""
+        """Return whether the responding server leads a partition."""
         return number in self.stream.partitions and self.stream.partitions[number].leader == self.server
 
 
 def end_of(partition: api_pb2.PartitionMetadata) -> int:
-    """Return the next offset of a partition. An empty one has no newest offset, but a high watermark."""
+    """Return the next offset of a partition. For an empty one, it follows the high watermark."""
     return max(partition.newestOffset, partition.highWatermark) + 1
 
 
 class SourceStream:
-    """A stream in a source. The partitions of its mirrors share their questions about it."""
+    """A handle on a stream in a source cluster, whose metadata cache all mirror partitions share."""
 
     def __init__(self, source: MirrorSource, router: Router, name: str, creation_ns: int) -> None:
         self.source, self.router, self.name = source, router, name
         self.client = Client(router, OPTIONS)
         self.users = 0
         self._creation_ns = creation_ns
-        self._looks: dict[tuple[Connection, str], Look] = {}  # by connection and answering server
-        self._turns: dict[str, trio.Lock] = {}
-        self._opinion_asked = -math.inf
+        self._cached: dict[tuple[Connection, str], SourceMetadata] = {}  # by connection and answering server
+        self._locks: dict[str, trio.Lock] = {}
+        self._leaders_checked_at = -math.inf
         self._leaders: dict[int, str] = {}
 
     @contextmanager
     def explaining(self) -> Iterator[None]:
-        """Turn the errors of the client into MirrorError, and look for the leaders anew afterwards."""
+        """Convert client errors to MirrorError, and discard the cached leaders after such an error."""
         try:
             yield
         except LiftbridgeError as error:
             self.router.forget(self.name)
             raise source_error(self.source.name, self.name, error) from error
 
-    async def look(self, connection: Connection, number: int, since: float) -> Look:
-        """Return what the leader of a partition has said when it was asked at or after a time. The connection
-        may lead to another server, which forwards the call.
+    async def metadata(self, connection: Connection, number: int, since: float) -> SourceMetadata:
+        """Return metadata from a partition's leader, reusing a response that was requested at
+        or after `since`.
 
-        Raises RpcError, and MirrorError if another stream has the name.
+        The connection may lead to another server, which forwards the call. Raises RpcError, or MirrorError if
+        the stream was replaced by another one of the same name.
         """
-        async with self._turns.setdefault(connection.address, trio.Lock()):
-            known = (look for (via, _), look in self._looks.items() if via is connection)
-            look = next((each for each in known if each.asked >= since and each.is_from_leader(number)), None)
-            if look is None:
+        async with self._locks.setdefault(connection.address, trio.Lock()):
+            known = (metadata for (via, _), metadata in self._cached.items() if via is connection)
+            metadata = next(
+                (each for each in known if each.asked >= since and each.is_from_leader(number)), None
+            )
+            if metadata is None:
                 asked, asked_ns = trio.current_time(), time.time_ns()
                 request = api_pb2.FetchMetadataRequest(streams=[self.name]).SerializeToString()
                 raw = await connection.unary(
-                    "FetchMetadata", request, ANSWER_SECONDS, {LEADER_OF: str(number)}
+                    "FetchMetadata", request, RESPONSE_TIMEOUT, {LEADER_OF: str(number)}
                 )
                 streams = api_pb2.FetchMetadataResponse.FromString(raw).streamMetadata
                 if not streams or streams[0].error != api_pb2.StreamMetadata.OK:
                     raise NotFoundError(StatusCode.NOT_FOUND, self.name)
-                self._looks = {key: kept for key, kept in self._looks.items() if key[0].lost is None}
+                self._cached = {key: kept for key, kept in self._cached.items() if key[0].lost is None}
                 leader = streams[0].partitions.get(number, api_pb2.PartitionMetadata()).leader
-                look = self._looks[connection, leader] = Look(streams[0], leader, asked, asked_ns)
-        self._check_identity(look.stream.creationTimestamp)
-        return look
+                metadata = self._cached[connection, leader] = SourceMetadata(
+                    streams[0], leader, asked, asked_ns
+                )
+        self._check_identity(metadata.stream.creationTimestamp)
+        return metadata
 
     async def export(self) -> ExportedStream:
-        """Return all of the stream but its messages. Raises RpcError, and MirrorError as `look` does."""
+        """Fetch the stream's description and state. Raises RpcError, or MirrorError if it was replaced."""
         exported = await export_stream(self.client, self.name)
         self._check_identity(exported.description.created)
         return exported
@@ -264,25 +266,31 @@ class SourceStream:
             reason = (
                 f"stream {self.name!r} of source {self.source.name} was deleted, and another one has its name"
             )
-            raise MirrorError(Cause.MIRROR_SOURCE_GONE, reason, START_ANEW)
+            raise MirrorError(Cause.MIRROR_SOURCE_GONE, reason, RECREATE_ADVICE)
 
     async def ends(self) -> dict[int, int]:
-        """Return the offset behind the last message of each partition, committed or not. A publisher may have
-        its ack from the leader alone. Raises RpcError and MirrorError."""
+        """Return the end offset of each partition. Raises RpcError and MirrorError.
+
+        Uncommitted messages are included, because a publisher may have received its ack from
+        the leader alone.
+        """
         now, ends = trio.current_time(), {}
         self.router.forget(self.name)
         for number in (await self.router.stream(self.name)).partitions:
-            look = await self.look(await self.router.leader(self.name, number), number, now)
-            ends[number] = end_of(look.stream.partitions[number])
+            metadata = await self.metadata(await self.router.leader(self.name, number), number, now)
+            ends[number] = end_of(metadata.stream.partitions[number])
         return ends
 
     async def is_deposed(self, partition_id: int, leader: str) -> bool:
-        """Whether another server of the source names another leader. One that is cut off does not know."""
-        if trio.current_time() >= self._opinion_asked + SECOND_OPINION_SECONDS:
-            self._opinion_asked = trio.current_time()
+        """Return whether another server of the source reports a different leader.
+
+        A leader that is cut off from its cluster does not know that it was replaced.
+        """
+        if trio.current_time() >= self._leaders_checked_at + LEADER_CHECK_INTERVAL:
+            self._leaders_checked_at = trio.current_time()
             self.router.prefer_another()
-            with suppress(RpcError):  # the next server is asked the next time
-                found = await self.router.metadata([self.name], timeout=OPINION_WAIT_SECONDS)
+            with suppress(RpcError):  # the next check asks a different server
+                found = await self.router.metadata([self.name], timeout=LEADER_CHECK_TIMEOUT)
                 partitions = found.streams[self.name].partitions if self.name in found.streams else {}
                 self._leaders = {number: each.leader for number, each in partitions.items()}
         return self._leaders.pop(partition_id, leader) != leader

@@ -1,11 +1,11 @@
-"""The side of a copier that stores: one partition of a mirror, during one leadership.
+"""Appends copied messages to one partition of a mirror, during one leadership.
 
-What is appended here is replicated, synced and committed like all other messages. The log is the only
-position, so a new leader continues where its log ends.
+The messages are replicated, synced and committed like any others. The log itself is the only record of the
+mirror's position, so a new leader continues where its log ends.
 
 Invariants:
-- Nothing is appended once the leadership has ended, or the metadata says that the mirror has stopped.
-- At most `UNCOMMITTED_BYTES` and one read wait for their commit.
+- Nothing is appended after the leadership has ended or the metadata marks the mirror as stopped.
+- At most `UNCOMMITTED_BYTES` plus one read are uncommitted at any time.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
@@ -32,19 +32,16 @@ UNCOMMITTED_BYTES = 8 << 20
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
-class EndedError(Exception):
-    """Nothing may be copied any more."""
+class CopyingStoppedError(Exception):
+    """Copying must stop: the leadership has ended, or the mirror was stopped, deleted or has diverged."""
 
 
-class Target:
-    """See the module. Methods raise EndedError, OSError, LogError and MetadataError.
+class MirrorWriter:
+    """The writer of one locally led mirror partition.
 
-    Arguments:
-        partition: leads a mirror.
-        missed: is told of offsets that the source has removed before they were copied.
-
-    Attributes:
-        appended_at: when the log grew last, by Trio's clock. What the source said before may be outdated.
+    `missed` is called with the number of offsets that the source removed before they were copied.
+    `appended_at` is the Trio time of the last append; source metadata from before then may be outdated.
+    Methods raise CopyingStoppedError, OSError, LogError and MetadataError.
     """
 
     def __init__(self, partition: Partition, controller: Controller, missed: Callable[[int], None]) -> None:
@@ -58,12 +55,12 @@ class Target:
         self.appended_at = trio.current_time()
 
     def mirror(self) -> Mirror:
-        """Return what is copied, if that may go on."""
+        """Return the mirror's metadata, or raise CopyingStoppedError if copying must stop."""
         stream = self._controller.state.stream_by_id(self._data.stream.stream_id)
         if self._leading.ended or self.partition.closing or stream is None or stream.mirror is None:
-            raise EndedError
+            raise CopyingStoppedError
         if stream.mirror.stopped or stream.mirror.check_of(self.number).divergence:
-            raise EndedError
+            raise CopyingStoppedError
         return stream.mirror
 
     @property
@@ -75,14 +72,14 @@ class Target:
         return await trio.to_thread.run_sync(_last_message, self._data.log)
 
     async def wait_for_room(self) -> None:
-        """Wait for the disks and the followers, if they are too far behind."""
+        """Wait for syncs and replication to catch up if too much data is uncommitted."""
         if self._uncommitted >= UNCOMMITTED_BYTES:
             await self._leading.wait_committed()
         if self._data.high_watermark + 1 >= self.next_offset:
             self._uncommitted = 0
 
     async def store(self, messages: Sequence[api_pb2.Message], size: int) -> None:
-        """Append those messages that are new. Together, all have `size` bytes."""
+        """Append those messages that the log does not have yet. `size` is the total size of all, in bytes."""
         if messages and messages[-1].offset >= self.next_offset:
             await self._begin_at(messages[0].offset)
             append_copies(self._leading, self._data.log, messages)
@@ -91,8 +88,10 @@ class Target:
             self.appended_at = trio.current_time()
 
     async def skip_to(self, offset: int, *, removed: bool) -> None:
-        """Continue at an offset, because the source has no more messages before it. `removed` says whether
-        retention or a purge has taken them."""
+        """Advance the log to an offset before which the source has no more messages.
+
+        `removed` is true if retention or a purge has removed them, which is reported as a loss.
+        """
         await self._begin_at(offset)
         first = self.next_offset
         if offset > first:
@@ -104,16 +103,17 @@ class Target:
                 _logger.warning(text, self.partition, first, offset - 1)
 
     async def _begin_at(self, offset: int) -> None:
-        """Let a log that never had a message begin where the source does."""
+        """Move the start of a log that has never had a message to the source's first offset."""
         self.mirror()
         if self.next_offset == 0 and offset > 0:
             await self._leading.begin_at(offset)
-            await self._leading.wait_committed()  # the followers begin there, too, before they get messages
+            # Followers must move their log start before they get messages.
+            await self._leading.wait_committed()
             self.mirror()
             _logger.info("mirror %s begins at offset %d, like its source", self.partition, offset)
 
     async def keep(self, check: SourceCheck) -> None:
-        """Store the result of a comparison in the metadata."""
+        """Store the result of a history comparison in the metadata."""
         stream = self._data.stream
         await self._controller.propose(CheckMirror(stream.name, stream.stream_id, check))
 

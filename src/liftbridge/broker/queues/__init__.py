@@ -1,8 +1,10 @@
-"""Work queues in the server: connects `liftbridge.core.queues` with logs, workers and other servers.
+"""Work queues in the server: connects `liftbridge.core.queues` to logs, workers and other servers.
 
-`queues.py` has the queues that this server leads, each a `RunningQueue` (`running.py`) with its calls
-(`calls.py`). Their state goes to the leader of the cursors (`store.py`). The letters of their dead jobs
-(`dead_jobs.py`) go to the leader of the dead-letter stream (`dead_letters.py`), and `isolation_polls.py` asks
-the leaders of their other partitions. `leaders.py` reaches all of these. `admin.py` answers operators, with
-`commands.py` and `description.py`, and `health.py` reports problems.
+- `queues.py` manages the queues that this server leads. Each is a `RunningQueue` (`running.py`), which sends
+  to its workers through `calls.py`.
+- `store.py` keeps the state of queues in `__cursors`. `dead_jobs.py` turns failed jobs into dead letters,
+  which `dead_letters.py` stores in the dead-letter stream.
+- `isolation_polls.py` coordinates crash isolation between partitions.
+- `leaders.py` sends the requests of these modules to the responsible partition leaders.
+- `admin.py` serves operators, using `commands.py` and `description.py`. `health.py` reports problems.
 """

@@ -1,6 +1,7 @@
-"""Answers the calls of operators about queues, whichever servers lead their partitions.
+"""Handles operators' requests about work queues, on whichever servers lead their partitions.
 
-A queue exists as soon as one of its partitions has a state. In the others, all messages are waiting.
+A queue exists as soon as it has stored state in one partition. In its other partitions, all messages count
+as waiting jobs.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
@@ -18,8 +19,8 @@ from google.protobuf.message import Message
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.queues.commands import change_job, seek
 from liftbridge.broker.queues.description import describe, open_jobs
-from liftbridge.broker.queues.leaders import Answer
-from liftbridge.broker.queues.queues import Queues, fence_of
+from liftbridge.broker.queues.leaders import Answer, error_status
+from liftbridge.broker.queues.queues import QueueManager, fence_of
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.core.metadata.features import check_support
 from liftbridge.core.metadata.pausing import chosen_partitions
@@ -29,15 +30,14 @@ from liftbridge.core.queues.state import QueueState
 from liftbridge.core.queues.stored import FORMAT_LEVEL, HEAD, decode
 from liftbridge.core.queues.table import Request
 from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
-from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.proto.queue_state_pb2 import Changed, Name, PartitionRequest
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 DESCRIBE, CHANGE = "queues.describe", "queues.change"
-DESCRIBE_SECONDS = 3.0
-CHANGE_SECONDS = 60.0
+DESCRIBE_TIMEOUT = 3.0
+CHANGE_TIMEOUT = 60.0
 PARTITIONS_AT_ONCE = 64
 DEFAULT_LISTED, MAX_LISTED = 100, 1000
 _PURGES = {
@@ -46,14 +46,14 @@ _PURGES = {
     pb.PurgeQueueRequest.QUEUE: PartitionRequest.DELETE,
     pb.PurgeQueueRequest.LOST: PartitionRequest.FORGET_LOST,
 }
-# These have nothing to do in a partition where the queue has no state yet.
+# Requests that have nothing to do in a partition where the queue has no state yet.
 _NEED_NO_STATE = (
     PartitionRequest.RETRY,
     PartitionRequest.PURGE_DEAD,
     PartitionRequest.FORGET_LOST,
     PartitionRequest.RESUME,
 )
-# These store what version 0.3 would ignore.
+# Requests that store state which version 0.3 would ignore, with their descriptions for error messages.
 _NEW_FORMATS = {
     PartitionRequest.RETRY_JOB: "retrying a single job",
     PartitionRequest.DROP_JOB: "dropping a single job",
@@ -63,9 +63,9 @@ _NEW_FORMATS = {
 
 
 class QueueAdmin:
-    """See the module. Methods raise RpcFailedError and MetadataError."""
+    """The handler of operators' queue requests. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, queues: Queues) -> None:
+    def __init__(self, queues: QueueManager) -> None:
         self._queues = queues
         self._leaders = queues.leaders
         self.check_usable = queues.check_usable
@@ -84,7 +84,7 @@ class QueueAdmin:
         return sorted(each for each in found if each[0] in streams and group in ("", each[1]))
 
     async def describe(self, stream: str, group: str) -> pb.DescribeQueuesResponse:
-        """Describe the queues that match. A partition without an answer has an error."""
+        """Describe the matching queues. A partition whose leader does not respond has its `error` set."""
         response, limiter = pb.DescribeQueuesResponse(), trio.Semaphore(PARTITIONS_AT_ONCE)
 
         async def fill(queue: pb.QueueDescription, partition: pb.QueuePartition) -> None:
@@ -93,10 +93,10 @@ class QueueAdmin:
                 async with limiter:
                     where, request = (name.stream, name.partition), PartitionRequest(name=name)
                     answer = await self._leaders.ask(
-                        where, DESCRIBE, request, pb.QueueDescription, DESCRIBE_SECONDS
+                        where, DESCRIBE, request, pb.QueueDescription, DESCRIBE_TIMEOUT
                     )
             except (RpcFailedError, MetadataError) as error:
-                partition.error = _status(error).status_message
+                partition.error = error_status(error).status_message
                 return
             partition.CopyFrom(answer.partitions.pop())
             queue.MergeFrom(answer)
@@ -112,8 +112,10 @@ class QueueAdmin:
         return response
 
     async def _state(self, name: Name) -> tuple[Partition, QueueState | None, RunningQueue | None]:
-        """Return a queue that this server leads, for reading. That neither resumes a paused partition nor
-        loads the copied queue of a mirror."""
+        """Return the partition, the state and, if loaded, the running instance of a locally led queue.
+
+        This is read-only: it neither resumes a paused partition nor loads the copied queue of a mirror.
+        """
         partition = self._leaders.streams.partition(name.stream, name.partition)
         if partition is None or partition.state is not State.PAUSED:
             queue = await self._queues.get((name.stream, name.partition, name.group), create=False)
@@ -139,7 +141,7 @@ class QueueAdmin:
         return answer
 
     async def dead_jobs(self, request: pb.ListDeadJobsRequest) -> pb.ListDeadJobsResponse:
-        """List the dead jobs of a queue, in the order of their letters."""
+        """List the dead jobs of a queue, in the order of their dead letters."""
         if request.limit > MAX_LISTED:
             raise rpc_error(
                 StatusCode.INVALID_ARGUMENT, f"the limit is {request.limit}; at most {MAX_LISTED} is allowed"
@@ -153,7 +155,7 @@ class QueueAdmin:
         return pb.ListDeadJobsResponse(jobs=jobs[:limit], next=jobs[-1].letter if len(jobs) > limit else 0)
 
     async def retry(self, request: pb.RetryDeadJobsRequest) -> pb.RetryDeadJobsResponse:
-        """Open the dead jobs of a queue again."""
+        """Reopen the dead jobs of a queue."""
         done = await self._ask_all(request, PartitionRequest.RETRY, Changed)
         return pb.RetryDeadJobsResponse(
             retried=sum(each.jobs for each in done),
@@ -162,7 +164,7 @@ class QueueAdmin:
         )
 
     async def purge(self, request: pb.PurgeQueueRequest) -> pb.PurgeQueueResponse:
-        """Drop jobs of a queue."""
+        """Drop open or dead jobs, delete the queue, or clear its count of lost jobs."""
         if request.what not in _PURGES:
             text = f"`what` is {request.what}, not OPEN, DEAD, QUEUE or LOST"
             raise rpc_error(StatusCode.INVALID_ARGUMENT, text)
@@ -170,24 +172,22 @@ class QueueAdmin:
         return pb.PurgeQueueResponse(purged=sum(each.jobs for each in done))
 
     async def retry_job(self, request: pb.RetryJobRequest) -> pb.RetryJobResponse:
-        """Make one job due."""
+        """Make one delayed or dead job available to workers now."""
         kind, partitions = PartitionRequest.RETRY_JOB, [request.partition]
         return (await self._ask_all(request, kind, pb.RetryJobResponse, partitions))[0]
 
     async def drop_job(self, request: pb.DropJobRequest) -> pb.DropJobResponse:
-        """Drop one job."""
         kind, partitions = PartitionRequest.DROP_JOB, [request.partition]
         return (await self._ask_all(request, kind, pb.DropJobResponse, partitions))[0]
 
     async def set_paused(self, request: pb.SetQueuePausedRequest) -> pb.SetQueuePausedResponse:
-        """Pause or resume a queue."""
         kind = PartitionRequest.PAUSE if request.paused else PartitionRequest.RESUME
         return pb.SetQueuePausedResponse(
             held=sum(each.jobs for each in await self._ask_all(request, kind, Changed))
         )
 
     async def seek(self, request: pb.SeekQueueRequest) -> pb.SeekQueueResponse:
-        """Move a queue."""
+        """Move a queue to another position in its stream."""
         target = request.WhichOneof("target")
         if target is None or (target in ("earliest", "latest") and not getattr(request, target)):
             raise rpc_error(StatusCode.INVALID_ARGUMENT, "give one of earliest, latest, offset and time")
@@ -206,7 +206,7 @@ class QueueAdmin:
         answer_type: type[Answer],
         partitions: Sequence[int] = (),
     ) -> list[Answer]:
-        """Pass an operator's request to the leaders of some partitions of its queue, by default of all."""
+        """Send an operator's request to the leaders of the given partitions of its queue, by default all."""
         stream, group = request.stream, request.group
         if not stream or not group:
             raise rpc_error(StatusCode.INVALID_ARGUMENT, "a queue is named by a stream and a group")
@@ -225,10 +225,10 @@ class QueueAdmin:
             try:
                 async with limiter:
                     done.append(
-                        await self._leaders.ask((stream, number), CHANGE, asked, answer_type, CHANGE_SECONDS)
+                        await self._leaders.ask((stream, number), CHANGE, asked, answer_type, CHANGE_TIMEOUT)
                     )
             except (RpcFailedError, MetadataError) as error:
-                failed[number] = _status(error)
+                failed[number] = error_status(error)
 
         async with trio.open_nursery() as nursery:
             for number in numbers:
@@ -280,13 +280,14 @@ class QueueAdmin:
     async def _list_dead(self, name: Name, request: pb.ListDeadJobsRequest) -> pb.ListDeadJobsResponse:
         partition, state, queue = await self._state(name)
         if queue is not None and queue.core.state.jobs.dying:
-            # They count as dead already. If their letters cannot be stored, the others are still listed.
-            with trio.move_on_after(DESCRIBE_SECONDS), suppress(RpcFailedError, MetadataError):
+            # These jobs already count as dead. If their dead letters cannot be stored, list the
+            # others anyway.
+            with trio.move_on_after(DESCRIBE_TIMEOUT), suppress(RpcFailedError, MetadataError):
                 async with queue.dead_jobs.settled():
                     pass
         if state is None:
             return pb.ListDeadJobsResponse()
-        erased = set(partition.model.erasures.offsets)  # their reasons may quote them
+        erased = set(partition.model.erasures.offsets)  # the failure reason of an erased job may quote it
         jobs = await self._queues.dead_letters.find(
             partition, name.group, state.letters, request.start, request.limit, skip=erased
         )
@@ -294,7 +295,7 @@ class QueueAdmin:
 
 
 async def _change(queue: RunningQueue, kind: PartitionRequest.Kind) -> int:
-    """Make a change that needs no reads. Returns the number of jobs for the response."""
+    """Apply a change that needs no log reads, and return the job count for the response."""
     queue.tick()
     core = queue.core
     if kind == PartitionRequest.DELETE:
@@ -309,9 +310,3 @@ async def _change(queue: RunningQueue, kind: PartitionRequest.Kind) -> int:
         count = commands.set_paused(core, paused=kind == PartitionRequest.PAUSE)
     await queue.stored()
     return count
-
-
-def _status(error: RpcFailedError | MetadataError) -> Status:
-    status = status_of(error)
-    assert status is not None, "both kinds have a status"
-    return status

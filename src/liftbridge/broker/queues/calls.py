@@ -1,10 +1,11 @@
-"""The sending side of a `Work` call: encodes responses, and keeps what the worker does not read yet.
+"""The sending side of a `Work` call: encodes responses, and buffers those that the worker has not read.
 
-A response usually leaves in the turn that has caused it. Only if the worker has no room does the task of the
-call send it. Meanwhile the worker gets no more jobs, and other news wait in its `Call`, where they merge.
+A response is normally sent inline, in the read cycle that caused it. The call's task sends it only if the
+worker's flow-control window is full. Until then the worker gets no more jobs, and status updates
+(confirmations and lost jobs) accumulate in its `Call`.
 
-Jobs never wait for a read quota, because their leases run. A worker that has used up its quota gets no more
-jobs for a while instead, and other news as usual.
+Jobs never wait for a read quota, because their leases are running. Instead, a worker that has exceeded its
+quota gets no further jobs for a while, but still gets status updates.
 
 Tests: tests/system/server/test_server_queues.py.
 """
@@ -21,13 +22,13 @@ from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
 
 
-class Sender:
-    """Sends the responses of a call.
+class WorkResponseSender:
+    """The sender of the responses of one `Work` call.
 
     Attributes:
-        opened, limit: for the next response, if they are not None.
-        last: the sequence whose confirmation ends the call, after the worker has left.
-        above_quota: whether the worker has to wait for more jobs.
+        opened, limit: fields for the next response, or None.
+        last: once the worker has left, the sequence number whose confirmation ends the call.
+        above_quota: whether the worker must wait for its read quota before it gets more jobs.
     """
 
     def __init__(self, call: Call, request: Request, opened: pb.Opened, reader: PacedReader | None) -> None:
@@ -38,7 +39,7 @@ class Sender:
         self._request = request
         self._waiting: list[bytes] = []
         self._error: RpcFailedError | None = None
-        self._news = Signal()
+        self._wakeup = Signal()
         self._reader = reader
         self._spent = Signal()
         self.above_quota = False
@@ -46,7 +47,7 @@ class Sender:
 
     @property
     def has_room(self) -> bool:
-        """Whether no response waits for the worker."""
+        """Whether all earlier responses have been sent."""
         return not self._waiting
 
     def _charge(self, size: int) -> None:
@@ -55,7 +56,7 @@ class Sender:
             self._spent.set()
 
     async def pace(self, drained: Callable[[], None]) -> None:
-        """End the waits for the quota, until cancelled."""
+        """Call `drained` whenever the worker is back within its read quota. Runs until cancelled."""
         while self._reader is not None:
             await self._spent.wait()
             await self._reader.wait(0)
@@ -64,25 +65,25 @@ class Sender:
 
     @property
     def failed(self) -> bool:
-        """Whether the call ends with an error."""
         return self._error is not None
 
-    def send_news(self, *, leased: bool) -> bool:
-        """Send all news. Returns False if the worker has no room, so that they wait.
+    def send_status(self, *, leased: bool) -> bool:
+        """Send a status update. Returns False if it had to be buffered.
+
+        `leased` is whether this server holds the leader lease. Only then does the update let the worker keep
+        starting the jobs in its reserve.
+        """
+        return self._send(self._encode_status((), leased), awaited=False)
+
+    def send_jobs(self, jobs: bytes, deliveries: Sequence[int], *, with_status: bool, awaited: bool) -> bool:
+        """Send the encoded field `jobs`. Returns False if it had to be buffered. Requires the leader lease.
 
         Arguments:
-            leased: whether no other server can lead. Only then may the worker go on with its reserve.
+            with_news: whether to include a status update that is due anyway.
+            awaited: whether the worker is idle, in which case the jobs are flushed without waiting for the
+                end of the read cycle.
         """
-        return self._send(self._encode_news((), leased), awaited=False)
-
-    def send_jobs(self, jobs: bytes, deliveries: Sequence[int], *, with_news: bool, awaited: bool) -> bool:
-        """Send the encoded field `jobs`, while no other server can lead. Returns the same as `send_news`.
-
-        Arguments:
-            with_news: whether the worker is owed a response anyway.
-            awaited: whether the worker has no other jobs. Then these leave before the turn ends.
-        """
-        news = self._encode_news(deliveries, leased=True) if with_news or deliveries else b""
+        news = self._encode_status(deliveries, leased=True) if with_status or deliveries else b""
         sent = self._send(jobs + news, awaited=awaited)
         self._charge(len(jobs))
         return sent
@@ -95,10 +96,10 @@ class Sender:
         elif awaited:
             outlet.flush()
         if not sent or self.last is not None:
-            self._news.set()
+            self._wakeup.set()
         return sent
 
-    def _encode_news(self, deliveries: Sequence[int], leased: bool) -> bytes:
+    def _encode_status(self, deliveries: Sequence[int], leased: bool) -> bytes:
         call = self.call
         response = pb.WorkResponse(
             received=call.received if leased else 0,
@@ -114,12 +115,12 @@ class Sender:
         return response.SerializeToString()
 
     def fail(self, error: RpcFailedError) -> None:
-        """End the call."""
+        """End the call with an error."""
         self._error = self._error or error
-        self._news.set()
+        self._wakeup.set()
 
     async def run(self, drained: Callable[[], None]) -> None:
-        """Send what waits, until the call ends. Raises its error."""
+        """Send buffered responses until the call ends. Raises the error that was passed to `fail`."""
         while self._error is None:
             if self._waiting:
                 await self._request.send(Frames(self._waiting[0]))
@@ -129,5 +130,5 @@ class Sender:
             elif self.last is not None and self.call.confirmed >= self.last:
                 return
             else:
-                await self._news.wait()
-        raise self._error.with_traceback(None)  # all calls of a queue may share it
+                await self._wakeup.wait()
+        raise self._error.with_traceback(None)  # all calls of a queue may share this exception

@@ -1,7 +1,7 @@
-"""Retries or drops a single job of a running queue, and moves the queue: the I/O for
-`core/queues/commands.py`.
+"""Retries or drops a single job of a running queue, and seeks the queue.
 
-Each function returns when its change is stored, and raises RpcFailedError and MetadataError.
+This module does the I/O for `core/queues/commands.py`. Each function returns when its change is stored, and
+raises RpcFailedError and MetadataError.
 
 Tests: tests/system/server/test_server_queue_commands.py.
 """
@@ -20,7 +20,7 @@ from liftbridge.util.quantities import INT64_MAX
 
 
 async def change_job(queue: RunningQueue, offset: int, *, retry: bool) -> pb.JobState:
-    """Retry or drop a job. Returns the state that it had."""
+    """Retry or drop a job, and return its previous state."""
     before = await _state_of(queue, offset)
     if before in (pb.DEAD, pb.FINISHED):
         async with queue.dead_jobs.settled():
@@ -50,7 +50,7 @@ async def _change_dead_job(queue: RunningQueue, offset: int, *, retry: bool) -> 
 
 
 async def _state_of(queue: RunningQueue, offset: int) -> pb.JobState:
-    """Return the state of a job as it is on return. A dead one with a letter counts as finished."""
+    """Return the current state of a job. A dead job whose dead letter is stored counts as finished."""
     core = queue.core
     queue.tick()
     while not core.was_read(offset):
@@ -66,7 +66,7 @@ async def _state_of(queue: RunningQueue, offset: int) -> pb.JobState:
 
 
 async def _unpack(queue: RunningQueue, offset: int) -> None:
-    """Take all jobs out of the span around an offset, if there is one."""
+    """Load all delayed jobs from the span that contains an offset, if there is such a span."""
     spans = queue.core.state.spans
     while (span := spans.containing(offset)) is not None:
         frames, following = await queue.read(span.first, span.end)
@@ -75,14 +75,14 @@ async def _unpack(queue: RunningQueue, offset: int) -> None:
 
 
 async def seek(queue: RunningQueue, request: pb.SeekQueueRequest) -> pb.QueuePosition:
-    """Move a queue."""
+    """Move a queue to the requested position in one partition."""
     core, partition = queue.core, queue.partition
     async with queue.dead_jobs.settled():
         queue.tick()
         start, end = partition.data.start_offset, core.end
         offset = max(start, min(await _target(queue, request), end))
         jobs = await count_unread(partition, offset, end)
-        # Dead jobs from there on are new jobs again.
+        # Dead jobs at or after the new position become new jobs.
         reopened: list[int] = []
         position = 0
         while not request.dry_run and (dead := await queue.dead_jobs.find(start=position)):

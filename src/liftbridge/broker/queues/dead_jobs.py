@@ -1,11 +1,13 @@
-"""The dead jobs of a running queue: stores their letters, and retries or drops them.
+"""The dead jobs of a running queue: stores their dead letters, and retries or drops them.
 
-A dead job has no state of its own. It is a letter of the queue in a range of the dead-letter stream
-(`Letters` in `core/queues/state.py`).
+A job that has failed for good is "dying" until its dead letter is stored, and "dead" afterwards. A dead job
+has no state of its own: it is one of the queue's dead letters within a range of the dead-letter stream
+(`DeadLetterRange` in `core/queues/state.py`).
 
 Invariants:
-- The lock is held while letters are stored, and while jobs are changed that were found by their letters.
-- A letter never replaces a message that was erased.
+- The lock is held while dead letters are stored, and while jobs that were found by their dead
+  letters are changed.
+- A dead letter never stands in for an erased message.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/server/test_server_queue_commands.py.
 """
@@ -16,15 +18,16 @@ import logging
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
+from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.publisher import Signal
-from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetters, job_of, letter_of, queue_id
+from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
 from liftbridge.core.metadata.validation import shown
-from liftbridge.core.queues.core import NEAR
+from liftbridge.core.queues.core import MAX_READ_GAP, Queue
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import api_pb2, queue_pb2
@@ -32,33 +35,44 @@ from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
-if TYPE_CHECKING:
-    from liftbridge.broker.queues.running import RunningQueue
-
-# The pause after dead letters could not be stored or read.
-RETRY_SECONDS = 1.0
-LETTERS_AT_ONCE = 1000
+# The delay before retrying after dead letters could not be stored or read.
+RETRY_DELAY = 1.0
+DEAD_LETTER_BATCH_SIZE = 1000
 
 logger = logging.getLogger("liftbridge.queues")
 
 
-class LettersUnavailableError(RpcFailedError):  # type: ignore[misc]
-    """The letters that replace the messages of some jobs cannot be read now."""
+class OwningQueue(Protocol):
+    """The members of `RunningQueue` that the management of its dead jobs needs."""
+
+    name: pb.Name
+    partition: Partition
+    core: Queue
+
+    @property
+    def runs(self) -> bool: ...
+    def step(self) -> None: ...
+    async def stored(self) -> None: ...
+    async def read(self, first: int, limit: int, offsets: Sequence[int] = ()) -> tuple[bytes, int]: ...
+
+
+class DeadLettersUnavailableError(RpcFailedError):  # type: ignore[misc]
+    """Retried jobs cannot be delivered now, because the dead letters with their content are unreadable."""
 
     def __init__(self, text: str, offsets: Sequence[int]) -> None:
         super().__init__(rpc_error(StatusCode.UNAVAILABLE, text).status)
         self.offsets = offsets
 
 
-class DeadJobs:
-    """See the module. Methods raise RpcFailedError and MetadataError.
+class DeadJobManager:
+    """The manager of one queue's dead jobs. Methods raise RpcFailedError and MetadataError.
 
     Attributes:
-        problem: why the dead-letter stream could not be used last. Empty after it has taken letters.
-        wakeup: set it when jobs are dying.
+        problem: the last error from the dead-letter stream. It is cleared when dead letters are stored.
+        wakeup: set by the queue when there are dead letters to store.
     """
 
-    def __init__(self, queue: RunningQueue, dead_letters: DeadLetters) -> None:
+    def __init__(self, queue: OwningQueue, dead_letters: DeadLetterStore) -> None:
         self.problem = ""
         self.wakeup = Signal()
         self._queue, self._core, self._partition = queue, queue.core, queue.partition
@@ -66,34 +80,36 @@ class DeadJobs:
         self._id = queue_id(queue.partition, queue.name.group, queue.core.state.letters)
         self._lock = trio.Lock()
 
-    # -- storing letters ---------------------------------------------------------------------------------
+    # -- storing dead letters ----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Store the letters of dying jobs, until cancelled."""
+        """Store dead letters for jobs that have failed for good, until cancelled."""
         while True:
             try:
                 async with self._lock:
-                    await self._bury_all()
+                    await self._store_pending()
             except (RpcFailedError, MetadataError) as error:  # noqa: PERF203 (it waits)
                 self._note_problem(error)
-                await trio.sleep(RETRY_SECONDS)
+                await trio.sleep(RETRY_DELAY)
             else:
                 await self.wakeup.wait()
 
     @asynccontextmanager
     async def settled(self) -> AsyncIterator[None]:
-        """Store the letters of dying jobs, and no others during the block. The state then knows all letters,
-        also those that an earlier leader has stored."""
+        """Store all pending dead letters, and prevent further ones from being stored during the block.
+
+        Inside the block, the queue's state covers all its dead letters, including those of an earlier leader.
+        """
         async with self._lock:
             await self._queue.stored()
-            await self._bury_all()
+            await self._store_pending()
             yield
 
-    async def _bury_all(self) -> None:
+    async def _store_pending(self) -> None:
         core, dying = self._core, self._core.dying()
         while dying:
             stream = await self._dead_letters.create_stream(self._partition.stream)
-            letters, removed = await self._letters_of(dying[:LETTERS_AT_ONCE])
+            letters, removed = await self._letters_of(dying[:DEAD_LETTER_BATCH_SIZE])
             core.use_dead_stream(stream.stream_id.bytes)
             until = 0
             if letters:
@@ -106,12 +122,15 @@ class DeadJobs:
             self._queue.step()
 
     async def _letters_of(self, offsets: list[int]) -> tuple[dict[int, bytes], list[int]]:
-        """Return the letters of the first few dying jobs, and those among them without a message."""
+        """Build dead letters for as many of the jobs as fit in one request.
+
+        Returns the dead letters by job offset, and the offsets of the jobs whose messages are gone.
+        """
         letters: dict[int, bytes] = {}
         removed: list[int] = []
         at = size = 0
         while at < len(offsets) and size < MAX_BYTES:
-            near = offsets[at : bisect_left(offsets, offsets[at] + 4 * NEAR)]
+            near = offsets[at : bisect_left(offsets, offsets[at] + 4 * MAX_READ_GAP)]
             frames, following = await self._queue.read(near[0], near[-1] + 1, near)
             found = {message.offset: message for message in messages_in(frames)}
             for offset in near[: bisect_left(near, following)]:
@@ -131,11 +150,13 @@ class DeadJobs:
             stream = self._partition.stream.name + DEAD_LETTER_SUFFIX
             logger.warning("%s: jobs wait for stream %s: %s", self._queue, shown(stream), self.problem)
 
-    # -- letters in place of messages --------------------------------------------------------------------
+    # -- dead letters in place of removed messages -------------------------------------------------------
 
     async def copies(self, offsets: list[int]) -> tuple[list[api_pb2.Message], int | None]:
-        """Return retried jobs whose messages are gone, as their letters have them, and the first of the
-        offsets that was not read. Raises LettersUnavailableError."""
+        """Rebuild retried jobs whose messages are gone from their dead letters.
+
+        Returns the jobs, and the first offset that was not read, if any. Raises DeadLettersUnavailableError.
+        """
         erased = self._erased(offsets, missing_below=offsets[-1] + 1)
         wanted = [offset for offset in offsets if offset not in erased]
         if not wanted:
@@ -148,13 +169,16 @@ class DeadJobs:
             answer = await self._dead_letters.ask(stream, request)
         except (RpcFailedError, MetadataError) as error:
             self._note_problem(error)
-            raise LettersUnavailableError(self.problem, wanted) from error
+            raise DeadLettersUnavailableError(self.problem, wanted) from error
         jobs = [job_of(api_pb2.Message.FromString(letter)) for letter in answer.letters]
         return jobs, next(iter(wanted[len(answer.offsets) :]), None)
 
     def _erased(self, offsets: Sequence[int], missing_below: int) -> set[int]:
-        """Return the jobs that were erased. The metadata forgets old erasures, and from then on this includes
-        all that may have been. Only those below `missing_below` are known to have no message."""
+        """Return those jobs that were erased, or may have been.
+
+        The metadata forgets old erasures. Once it has, any job below `missing_below` may have been erased,
+        because those jobs are known to have no message.
+        """
         erasures = self._partition.model.erasures
         doubtful = min(erasures.end, missing_below) if erasures.forgotten else 0
         return {each for each in offsets if each < doubtful} | set(erasures.offsets).intersection(offsets)
@@ -162,17 +186,19 @@ class DeadJobs:
     # -- for operators -----------------------------------------------------------------------------------
 
     async def find(self, *, start: int = 0, job: int | None = None) -> list[queue_pb2.DeadJob]:
-        """Return the next dead jobs from a letter on, or only that with an offset."""
+        """Return the next dead jobs from dead-letter offset `start` on, or only the given `job`."""
         letters, group = self._core.state.letters, self._queue.name.group
-        return await self._dead_letters.find(self._partition, group, letters, start, LETTERS_AT_ONCE, job)
+        return await self._dead_letters.find(
+            self._partition, group, letters, start, DEAD_LETTER_BATCH_SIZE, job
+        )
 
     def revive(self, dead: Sequence[queue_pb2.DeadJob]) -> int:
-        """Open dead jobs again, except erased ones. Returns how many are open."""
+        """Reopen dead jobs, except erased ones, and return how many were reopened."""
         erased = self._erased([each.offset for each in dead], self._partition.data.start_offset)
         return self._core.revive({each.offset: each.letter for each in dead if each.offset not in erased})
 
     async def retry_all(self) -> pb.Changed:
-        """Open the dead jobs again, as far as the queue has room."""
+        """Reopen as many dead jobs as the queue has room for."""
         core, changed = self._core, pb.Changed()
         async with self.settled():
             while dead := await self.find():
@@ -188,7 +214,7 @@ class DeadJobs:
         return changed
 
     async def drop_all(self) -> int:
-        """Let the dead jobs stay dead. Returns their number."""
+        """Discard the dead jobs, so that they cannot be retried, and return their number."""
         async with self.settled():
             count = self._core.forget_dead()
             await self._queue.stored()

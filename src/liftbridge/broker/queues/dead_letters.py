@@ -1,11 +1,12 @@
-"""Stores dead letters in the stream `<stream>.dead`, each once, and finds them again.
+"""Stores dead letters in the stream `<stream>.dead` exactly once, and looks them up.
 
-The first letter creates the stream. Its subject is below the namespace of the cluster, which no other stream
-records, whatever its wildcards are. A stream of that name that exists already is used as it is,
-but it does not inherit a default retention that would remove letters before their jobs.
+The first dead letter creates the stream. Its subject is in the cluster's namespace, which no other stream
+records, whatever its wildcards. An existing stream of that name is used as it is, except that it does not
+inherit a default retention that would remove dead letters before their jobs.
 
-A leader of a queue can die between storing a letter and noting that. So each dying job has an offset from
-which its letter may exist, and the leader of the dead-letter stream looks there before it appends.
+A queue's leader can die after storing a dead letter but before recording that. Each pending job therefore has
+an offset from which its dead letter may already exist, and the leader of the dead-letter stream searches from
+there before it appends.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
@@ -27,13 +28,13 @@ from liftbridge.broker.config.partition_settings import in_effect, partition_set
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.queues.leaders import Leaders, append, committed, scan
+from liftbridge.broker.queues.leaders import PartitionLeaderClient, append, committed, scan
 from liftbridge.core.metadata.model import Stream, StreamSettings, is_unfinished
 from liftbridge.core.metadata.operations import CreateStream
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import EditStream
 from liftbridge.core.metadata.validation import dead_letter_namespace, dead_letter_subject
-from liftbridge.core.queues.state import Letters
+from liftbridge.core.queues.state import DeadLetterRange
 from liftbridge.log import BatchBuilder
 from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2, queue_pb2
@@ -41,16 +42,17 @@ from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.util.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 LETTERS = "queues.letters"
-# The size of the letters in a request or an answer. One letter may be larger.
+# The size limit for the dead letters in one request or response. A single dead letter may exceed it.
 MAX_BYTES = 1 << 20
-# These would delay the letter for the workers of its stream, or let a restored one expire.
-_TIMES = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
+# Headers that are not copied: they would delay the dead letter for workers on the dead-letter stream, or make
+# a restored one expire.
+_TIMING_HEADERS = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 
 logger = logging.getLogger("liftbridge.queues")
 
 
-def queue_id(partition: Partition, group: str, letters: Letters) -> str:
-    """Return what identifies the letters of a queue in one partition. A copy of a queue keeps it."""
+def queue_id(partition: Partition, group: str, letters: DeadLetterRange) -> str:
+    """Return the id that marks the dead letters of a queue in one partition. A copied queue keeps its id."""
     return f"{(letters.origin or partition.stream.stream_id.bytes).hex()}/{partition.model.id}/{group}"
 
 
@@ -59,7 +61,7 @@ def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliver
     headers = {
         name: value
         for name, value in job.headers.items()
-        if name not in ADDED_HEADERS and name.lower() not in _TIMES
+        if name not in ADDED_HEADERS and name.lower() not in _TIMING_HEADERS
     }
     about = {
         "Id": queue,
@@ -77,7 +79,7 @@ def letter_of(job: api_pb2.Message, queue: str, group: str, reason: str, deliver
 
 
 def job_of(letter: api_pb2.Message) -> api_pb2.Message:
-    """Return the job that a dead letter is a copy of."""
+    """Rebuild a job from its dead letter."""
     about = letter.headers
     headers = {name: value for name, value in about.items() if not name.startswith(DEAD_LETTER_HEADER)}
     return api_pb2.Message(
@@ -97,9 +99,9 @@ def _origin(letter: api_pb2.Message) -> int:
 
 
 def _longer_retention(config: Config, of: Stream, dead: Stream) -> dict[str, int]:
-    """Return the settings that a dead-letter stream needs in order to keep letters as long as their jobs.
+    """Return the settings that a dead-letter stream needs to retain dead letters as long as their jobs.
 
-    It has letters of all partitions and groups, so no limit on size would be enough. 0 is no limit.
+    It holds the dead letters of all partitions and groups, so no size limit would be safe. 0 means no limit.
     """
     job, letter = (in_effect(each, partition_settings(config, each)) for each in (of, dead))
     needed = {name: 0 for name in ("retention_max_bytes", "retention_max_messages") if getattr(letter, name)}
@@ -110,10 +112,10 @@ def _longer_retention(config: Config, of: Stream, dead: Stream) -> dict[str, int
 
 
 async def extend_retention(config: Config, controller: Controller, name: str, *, edited: bool) -> None:
-    """Let the dead-letter stream of a stream keep letters as long as their jobs. Raises MetadataError.
+    """Extend the retention of a stream's dead-letter stream to match its own. Raises MetadataError.
 
-    A limit of its own is the choice of an operator, and stays. The exception is a stream that the server has
-    created, when the retention of the jobs was `edited` later.
+    A limit that is set explicitly on the dead-letter stream is an operator's choice and is kept, unless the
+    server created that stream and the retention of the jobs has just been `edited`.
     """
 
     def extension(state: ClusterState) -> EditStream | None:
@@ -124,7 +126,7 @@ async def extend_retention(config: Config, controller: Controller, name: str, *,
         if not edited:
             needed = {key: value for key, value in needed.items() if getattr(dead.settings, key) is None}
         elif dead_letter_namespace(dead.name, dead.subject) is None:
-            return None  # it may have nothing to do with queues
+            return None  # a user created this stream, and it may be unrelated to queues
         settings = StreamSettings(**needed)  # type: ignore[arg-type]
         return EditStream(dead.name, dead.stream_id, settings, (), dead.guarantees) if needed else None
 
@@ -132,24 +134,25 @@ async def extend_retention(config: Config, controller: Controller, name: str, *,
         logger.info("stream %s now keeps dead letters as long as their jobs", name + DEAD_LETTER_SUFFIX)
 
 
-class DeadLetters:
-    """See the module. Methods raise RpcFailedError and MetadataError."""
+class DeadLetterStore:
+    """Access to the dead-letter streams of all queues. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, config: Config, leaders: Leaders) -> None:
+    def __init__(self, config: Config, leaders: PartitionLeaderClient) -> None:
         self._config = config
         self._leaders = leaders
-        # Not the subject of any stream, so that published copies of letters are not taken for letters.
+        # No stream records this subject, so a republished copy of a dead letter is not mistaken for a
+        # real one.
         self._subject = f"{leaders.controller.namespace}.dead".encode()
-        self._turns: dict[bytes, trio.Lock] = {}
+        self._locks: dict[bytes, trio.Lock] = {}
         leaders.serve(LETTERS, pb.LettersRequest, self._answer)
 
     async def find_stream(self, of: Stream) -> Stream | None:
-        """Return the dead-letter stream of a stream, as the controller knows it."""
+        """Return the dead-letter stream of a stream, if it exists, after catching up with the controller."""
         await self._leaders.refresh()
         return self._leaders.state.streams.get(of.name + DEAD_LETTER_SUFFIX)
 
     async def create_stream(self, of: Stream) -> Stream:
-        """Return the dead-letter stream of a stream. A new one is as safe as that stream, if it can be."""
+        """Return the dead-letter stream of a stream, creating it with the same durability if necessary."""
         controller, name = self._leaders.controller, of.name + DEAD_LETTER_SUFFIX
         wanted = len(of.partitions[0].target)
 
@@ -188,14 +191,16 @@ class DeadLetters:
         self,
         of: Partition,
         group: str,
-        letters: Letters,
+        letters: DeadLetterRange,
         start: int,
         most: int,
         job: int | None = None,
         skip: Container[int] = (),
     ) -> list[queue_pb2.DeadJob]:
-        """Return up to `most` dead jobs of a queue from the letter `start` on, or only one `job`.
-        Jobs in `skip` are left out."""
+        """Return up to `most` dead jobs of a queue, from the dead-letter offset `start` on.
+
+        `job` restricts the search to the job with that offset. Jobs in `skip` are omitted.
+        """
         found: list[queue_pb2.DeadJob] = []
         since = max(start, letters.first)
         stream = await self.find_stream(of.stream) if since < letters.until else None
@@ -225,7 +230,6 @@ class DeadLetters:
         return found[:most]
 
     async def ask(self, stream: Stream, request: pb.LettersRequest) -> pb.LettersAnswer:
-        """Send a request to the leader of a dead-letter stream."""
         request.stream, request.stream_id = stream.name, stream.stream_id.bytes
         return await self._leaders.ask((stream.name, 0), LETTERS, request, pb.LettersAnswer)
 
@@ -237,16 +241,16 @@ class DeadLetters:
             return await self._read(partition, request)
         if not request.letters:
             return await self._find(partition, request)
-        turn = self._turns.setdefault(request.stream_id, trio.Lock())
+        lock = self._locks.setdefault(request.stream_id, trio.Lock())
         try:
-            async with turn:
+            async with lock:
                 end = await committed(partition, leading)
                 stored = {_origin(each) async for each in self._scan(partition, request, request.since, end)}
                 self._append_missing(partition, leading, request.letters, stored)
                 return pb.LettersAnswer(next=await committed(partition, leading))
         finally:
-            if not turn.locked():
-                self._turns.pop(request.stream_id, None)
+            if not lock.locked():
+                self._locks.pop(request.stream_id, None)
 
     def _append_missing(
         self, partition: Partition, leading: LeaderRole, letters: Sequence[bytes], stored: set[int]
@@ -276,8 +280,11 @@ class DeadLetters:
         return scan(partition, max(first, partition.model.purged), limit, only)
 
     def _subjects_in(self, stream: Stream) -> bytes:
-        """Return the subjects of letters. Restored and mirrored ones have the namespace of their first
-        cluster."""
+        """Return the subject filter that selects dead letters.
+
+        A wildcard is used where that is safe, because restored and mirrored dead letters have the namespace
+        of their original cluster.
+        """
         records_such = any(each.endswith((DEAD_LETTER_SUFFIX, "*", ">")) for each in stream.subjects)
         return self._subject if records_such else b"*" + DEAD_LETTER_SUFFIX.encode()
 
@@ -296,7 +303,7 @@ class DeadLetters:
         return answer
 
     async def _read(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:
-        """Return letters. `offsets` of the answer has those that were looked for."""
+        """Read dead letters by offset, up to the size limit. The response lists the offsets tried."""
         answer, size = pb.LettersAnswer(), 0
         for offset in request.offsets:
             answer.offsets.append(offset)

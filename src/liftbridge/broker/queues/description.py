@@ -34,14 +34,14 @@ _GAUGES = (
 _COUNTERS = (
     ("queue_done_total", "done", "Jobs that are done."),
     ("queue_deliveries_total", "deliveries", "Jobs that workers have started."),
-    ("queue_redeliveries_total", "redeliveries", "Of these, second and later deliveries."),
+    ("queue_redeliveries_total", "redeliveries", "Deliveries of jobs that had been delivered before."),
     ("queue_dead_letters_total", "dead_letters", "Dead letters that were stored."),
     ("queue_removed_total", "removed", "Jobs whose messages were removed before they were done."),
 )
 
 
 async def count_unread(partition: Partition, offset: int, end: int) -> int:
-    """Return how many messages a range has. Without a readable log, each offset counts."""
+    """Return the number of messages in an offset range, or its length if the log cannot be read."""
     count = None
     if offset < end and partition.data.is_open:
         count = await trio.to_thread.run_sync(count_messages, partition.data.log, offset, end)
@@ -49,19 +49,20 @@ async def count_unread(partition: Partition, offset: int, end: int) -> int:
 
 
 async def describe(state: QueueState, partition: Partition, limit: str = "") -> pb.QueuePartition:
-    """Return the figures of a queue, without `open_jobs`. Raises RpcFailedError."""
+    """Return the statistics of a queue in one partition, without `open_jobs`. Raises RpcFailedError."""
     jobs, workers, data = state.jobs, state.workers.values(), partition.data
     start, end = data.bounds or (0, 0)
     if data.is_open:
         end = data.high_watermark + 1
     unread, wall = max(state.next, start), time.time_ns()
-    # A span is read only when a worker has room. Until then, it is unknown how many of its jobs are due.
+    # A span of delayed jobs is read only when a worker has room, so the number of due jobs in it is
+    # an estimate.
     overdue = {
         span.first: span.count if span.latest <= wall else 1 for span in state.spans if span.earliest <= wall
     }
     due = len(jobs.ready) + len(jobs.suspects) + len(jobs.deferred) + sum(overdue.values())
     held = [offsets for worker in workers for offsets in (worker.reserve, worker.started) if offsets]
-    # These are among the unread messages, and are counted elsewhere or not at all.
+    # These offsets are in the unread range, but their jobs are finished or already counted above.
     ahead = sum(offset >= unread for offset in state.ahead.difference(partition.model.erasures.offsets))
     described = pb.QueuePartition(
         partition=partition.model.id,
@@ -89,7 +90,7 @@ async def describe(state: QueueState, partition: Partition, limit: str = "") -> 
 
 
 def longest_delay(state: QueueState, wall: int) -> int:
-    """Return the longest time in ns from the timestamp of a delayed job until it is due; 0 without one."""
+    """Return the longest delay of any delayed job in ns, or 0 if there is none."""
     return state.longest_delays.longest(wall) if state.jobs.delayed or state.spans.count else 0
 
 
@@ -129,6 +130,8 @@ def add_metrics(
             family.add(int(getattr(each, field)), **labels)
         workers.add(len(each.workers), **labels)
         oldest.add(ages[key], **labels)
-    found.gauge("queue_oldest_seconds_max", "The largest of them.", max(ages.values(), default=0))
+    found.gauge(
+        "queue_oldest_seconds_max", "Age of the oldest job of any queue.", max(ages.values(), default=0)
+    )
     full = sum(bool(each.limit) for each in described.values())
     found.gauge("queues_full", "Queues that have reached queues.max.open.jobs in a partition.", full)

@@ -22,7 +22,7 @@ from liftbridge.util.prometheus import Families
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 BLOCKED, LOST = "queue_blocked", "jobs_lost"
-# Of each cause. The metrics count all.
+# The maximum number of reported problems per cause. The metrics count all of them.
 MAX_REPORTED = 20
 
 _METRICS = {
@@ -36,7 +36,7 @@ _METRICS = {
 
 
 def by_cause(streams: Streams, queues: Iterable[RunningQueue]) -> dict[str, list[ServerProblem]]:
-    """Return the problems of the partitions and queues of a server, without repetitions."""
+    """Return the problems of this server's queues and delayed jobs by cause, without duplicates."""
     found = [problem for queue in queues for problem in _problems_of(queue)]
     if streams.counts.has_delays:
         found += problems_of_delays(streams)

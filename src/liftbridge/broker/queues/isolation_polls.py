@@ -1,6 +1,6 @@
-"""Carries the polls with which the leader of one partition isolates a worker in all others.
+"""Sends the polls with which the leader of one partition isolates a worker in all other partitions.
 
-`core/queues/isolation.py` has the rules. A poll goes to each server once, for all partitions that it leads.
+`core/queues/isolation.py` has the rules. Each server gets one poll for all the partitions that it leads.
 
 Tests: tests/client/test_client_queue_isolation.py.
 """
@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from liftbridge.broker.queues.leaders import Leaders
+from liftbridge.broker.queues.leaders import PartitionLeaderClient
 from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import queue_state_pb2 as pb
@@ -22,24 +22,25 @@ ISOLATE = "queues.isolate"
 POLL_TIMEOUT = 1.0
 
 Reserve = Callable[[tuple[str, int, str], pb.IsolationPoll], Awaitable[list[str]]]
-"""Passes a poll to the queue with a stream, a partition and a group. Returns its busy workers."""
+"""A function that passes a poll to the queue (stream, partition, group) and returns its busy workers."""
 
 
-class IsolationPolls:
-    """See the module."""
+class IsolationPoller:
+    """The sender and receiver of isolation polls between the leaders of a queue's partitions."""
 
-    def __init__(self, leaders: Leaders, reserve: Reserve) -> None:
+    def __init__(self, leaders: PartitionLeaderClient, reserve: Reserve) -> None:
         self._leaders = leaders
         self._reserve = reserve
         leaders.serve(ISOLATE, pb.IsolationPoll, self._answer)
 
     async def poll(self, name: pb.Name, workers: dict[str, bool]) -> set[str]:
-        """Reserve workers in the other partitions of a queue. Returns those that may have jobs there."""
+        """Reserve workers in the other partitions of a queue, and return those that may hold jobs there."""
         state, busy = self._leaders.state, set[str]()
         stream = state.streams.get(name.stream)
         by_leader: defaultdict[str, list[int]] = defaultdict(list)
         for model in () if stream is None else stream.partitions:
-            # Without a leader that can answer, the guilty job would never be found to have run alone.
+            # Skip partitions whose leader cannot respond, or no crashing job could ever be shown to have
+            # run alone.
             leader = state.brokers.get(model.leader)
             if model.id != name.partition and leader and leader.feature_level >= FORMAT_LEVEL:
                 by_leader[model.leader].append(model.id)
@@ -64,6 +65,6 @@ class IsolationPolls:
         for number in request.partitions:
             partition = self._leaders.streams.partition(name.stream, number)
             problem = None if partition is None else partition.problem
-            if problem is None or problem.reads:  # otherwise it has no jobs to give
+            if problem is None or problem.reads:  # an unreadable partition delivers no jobs
                 busy.update(await self._reserve((name.stream, number, name.group), request))
         return pb.IsolationAnswer(busy=busy)

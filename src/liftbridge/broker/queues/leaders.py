@@ -1,7 +1,8 @@
-"""Asks the leader of a partition, on this server or another one, and lets leaders append their own records.
+"""Sends requests to partition leaders, on this server or another, and lets leaders append their own records.
 
-Queues store their state and their dead letters without NATS. The leader of the target decides and appends in
-one step. So a late or repeated request cannot overtake a newer one, and no other stream records it.
+Queues store their state and dead letters without going through NATS. The leader of the target partition
+decides and appends in one step, so a late or repeated request cannot overtake a newer one, and no other
+stream records the data.
 
 Tests: tests/system/clustering/test_queue_cluster.py.
 """
@@ -26,28 +27,35 @@ from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_el
 from liftbridge.broker.parts import Parts
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import Reason, reason_of, status_of
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# How long a request looks for a leader. An election takes a few seconds.
-ASK_SECONDS = 10.0
-PAUSE_SECONDS = 0.05
+# How long a request is retried while there is no leader. An election takes a few seconds.
+REQUEST_TIMEOUT = 10.0
+RETRY_DELAY = 0.05
 
 Answer = TypeVar("Answer", bound=Message)
 Handler = Callable[[Any], Awaitable[Message]]
 
 
+def error_status(error: RpcFailedError | MetadataError) -> Status:
+    """Return the gRPC status of either kind of error."""
+    status = status_of(error)
+    assert status is not None, "both kinds have a status"
+    return status
+
+
 def is_temporary(error: RpcFailedError) -> bool:
-    """Whether a request may succeed at the next leader."""
+    """Return whether a failed request may succeed at the next leader."""
     status = error.status
     return status.status_code is StatusCode.UNAVAILABLE or reason_of(status) == Reason.NOT_LEADER
 
 
-class Leaders:
-    """See the module. Methods raise RpcFailedError and MetadataError."""
+class PartitionLeaderClient:
+    """Request routing to partition leaders, with retries. Methods raise RpcFailedError and MetadataError."""
 
     def __init__(self, parts: Parts) -> None:
         self.controller = parts[Metadata].controller
@@ -58,14 +66,13 @@ class Leaders:
         self._handlers: dict[str, Handler] = {}
 
     def serve(self, kind: str, request_type: type[Message], handler: Handler) -> None:
-        """Answer requests of a kind."""
+        """Register the handler for one kind of request."""
 
         async def answer(payload: bytes) -> bytes:
             try:
                 result = await handler(decode_message(request_type, payload, "a request about queues"))
             except (RpcFailedError, MetadataError) as error:
-                status = status_of(error)
-                assert status is not None, "both kinds have a status"
+                status = error_status(error)
                 return pb.Envelope(
                     code=status.status_code.value, text=status.status_message
                 ).SerializeToString()
@@ -80,9 +87,9 @@ class Leaders:
         kind: str,
         request: Message,
         answer_type: type[Answer],
-        seconds: float = ASK_SECONDS,
+        seconds: float = REQUEST_TIMEOUT,
     ) -> Answer:
-        """Send a repeatable request to the leader of a stream's partition until one answers."""
+        """Send an idempotent request to the leader of a partition, and retry until a leader responds."""
         problem = "it does not answer, or too few replicas are in sync"
         with trio.move_on_after(seconds):
             while True:
@@ -92,7 +99,7 @@ class Leaders:
                     if not is_temporary(error):
                         raise
                     problem = error.status.status_message
-                await trio.sleep(PAUSE_SECONDS)
+                await trio.sleep(RETRY_DELAY)
         text = f"no answer from the leader of partition {where[1]} of stream {where[0]!r} in {seconds:g} s"
         raise rpc_error(StatusCode.UNAVAILABLE, f"{text}: {problem}")
 
@@ -100,7 +107,8 @@ class Leaders:
         self, where: tuple[str, int], kind: str, request: Message, answer_type: type[Answer]
     ) -> Answer:
         leader = self.state.partition(*where).leader
-        if not leader or leader == self.controller.broker:  # a server that stops may lead unnamed
+        # A stopping server may still lead after the metadata has dropped it.
+        if not leader or leader == self.controller.broker:
             answer = await self._handlers[kind](request)
             assert isinstance(answer, answer_type), f"{kind} has another answer"
             return answer
@@ -114,9 +122,9 @@ class Leaders:
         return answer_type.FromString(envelope.answer)
 
     async def leading(self, name: str, number: int) -> tuple[Partition, LeaderRole]:
-        """Return a partition that this server leads, with its role. A paused one is resumed."""
+        """Return a partition that this server leads, and its leader role. A paused partition is resumed."""
         if name not in self.state.streams or number >= len(self.state.streams[name].partitions):
-            await self.refresh()  # it may be new
+            await self.refresh()  # the partition may have just been created
         partition = self.streams.partition(name, number)
         if partition is None or partition.state is not State.LEADING:
             self.state.partition(name, number)
@@ -145,12 +153,12 @@ class Leaders:
 
 
 def deposed(partition: Partition) -> RpcFailedError:
-    """Return the status for work that a leader could not finish."""
+    """Return the error for a request that was interrupted by a leader change."""
     return rpc_error(StatusCode.UNAVAILABLE, f"the leader of {partition} has changed; call again")
 
 
 def append(partition: Partition, leading: LeaderRole, builder: BatchBuilder) -> None:
-    """Append records of the server itself. Raises RpcFailedError if they are not appended."""
+    """Append records that the server itself has produced. Raises RpcFailedError if that fails."""
     try:
         if not leading.append_own(builder):
             raise deposed(partition)
@@ -159,7 +167,7 @@ def append(partition: Partition, leading: LeaderRole, builder: BatchBuilder) -> 
 
 
 async def committed(partition: Partition, leading: LeaderRole) -> int:
-    """Wait until all that is in the log now is committed. Returns the offset after it."""
+    """Wait until the current contents of the log are committed, and return the offset after them."""
     end = 0 if leading.ended else partition.data.log.next_offset
     while not leading.ended and partition.data.high_watermark + 1 < end:
         await partition.waiters.wait()
@@ -171,7 +179,7 @@ async def committed(partition: Partition, leading: LeaderRole) -> int:
 async def scan(
     partition: Partition, offset: int, limit: int, only: RecordFilter | None = None
 ) -> AsyncGenerator[api_pb2.Message, None]:
-    """Yield the messages in a range that pass a filter, also those that are not committed."""
+    """Yield the messages in an offset range that match a filter, including uncommitted ones."""
     while offset < limit:
         try:
             frames, offset = await trio.to_thread.run_sync(

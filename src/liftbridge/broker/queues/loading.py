@@ -1,7 +1,7 @@
-"""Runs slow loads in tasks of their own, one for each key.
+"""Runs slow loads in background tasks, at most one per key.
 
-A load can take longer than its caller waits. If it ended with that caller, each attempt would begin again,
-and none would finish.
+A load can take longer than its caller is willing to wait. If it were cancelled with the caller, every attempt
+would start over and none would finish.
 
 Tests: tests/system/server/test_server_queues.py.
 """
@@ -17,26 +17,29 @@ from liftbridge.net.rpc import StatusCode, rpc_error
 
 
 @dataclass
-class _Load:
+class _RunningLoad:
     ended: trio.Event = field(default_factory=trio.Event)
     error: Exception | None = None
 
 
-class Loads:
-    """The loads that run in a nursery."""
+class BackgroundLoader:
+    """A runner of background loads that outlive their callers, with at most one load per key."""
 
     def __init__(self, tasks: trio.Nursery) -> None:
         self._tasks = tasks
-        self._running: dict[Hashable, _Load] = {}
+        self._running: dict[Hashable, _RunningLoad] = {}
 
     async def run(self, key: Hashable, load: Callable[[], Awaitable[None]]) -> bool:
-        """Wait for a load, and raise its error. Returns False if another one ran already, and has ended."""
+        """Start a load, wait for it and raise its error, if any.
+
+        If a load with this key is already running, wait for that one instead and return False.
+        """
         running = self._running.get(key)
         is_own = running is None
         if running is None:
             if self._tasks.cancel_scope.cancel_called:
                 raise rpc_error(StatusCode.UNAVAILABLE, "the server is shutting down; call the next leader")
-            running = self._running[key] = _Load()
+            running = self._running[key] = _RunningLoad()
             self._tasks.start_soon(self._run, key, load)
         await running.ended.wait()
         if is_own and running.error is not None:
@@ -46,7 +49,7 @@ class Loads:
     async def _run(self, key: Hashable, load: Callable[[], Awaitable[None]]) -> None:
         try:
             await load()
-        except Exception as error:  # the caller gets it
+        except Exception as error:  # re-raised in the caller
             self._running[key].error = error
         finally:
             self._running.pop(key).ended.set()

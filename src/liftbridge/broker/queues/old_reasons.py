@@ -1,8 +1,9 @@
 """Erases the failure reasons that version 0.3 stored in `__cursors`, when their jobs are erased.
 
-That version put the reason of a dying job into a page of the queue's state, and reasons often quote the job.
-Compaction removes such a record at no particular time. The leader of the cursors finds these records when it
-loads the state, and checks them against the erasures then and after each further one.
+That version stored the failure reason of a job in a page of the queue's state, and such reasons often quote
+the job. Compaction gives no guarantee about when it removes the record. The leader of the `__cursors`
+partition therefore collects these records when it loads the state, and compares them with the erasures at
+that time and after each new erasure.
 
 Invariant: a record that is the current value of its key is never erased.
 
@@ -20,15 +21,15 @@ from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 
 
-class OldReasons:
-    """The records with reasons in one partition of the cursors."""
+class LegacyFailureReasons:
+    """The records in one partition of `__cursors` in which version 0.3 stored failure reasons of jobs."""
 
     def __init__(self) -> None:
-        # By stream and partition, then by the offset of the job: the offsets and the keys of the records.
+        # By stream and partition, then by job offset: the offset and key of each record.
         self._records: defaultdict[tuple[str, int], dict[int, list[tuple[int, bytes]]]] = defaultdict(dict)
 
     def note(self, record: api_pb2.Message) -> None:
-        """Remember a record if it has reasons."""
+        """Remember a record if it contains failure reasons."""
         stream, partition, _, part = split_key(record.key)
         for dying in pb.Page.FromString(record.value).dying if part.startswith(PAGE) else ():
             if dying.reason != UNKNOWN_REASON:
@@ -37,7 +38,7 @@ class OldReasons:
                 )
 
     def of_erased_jobs(self, state: ClusterState, table: QueueTable) -> list[int]:
-        """Return the offsets of the records to erase."""
+        """Return the offsets of the superseded records that contain the failure reason of an erased job."""
         found = set()
         for (name, number), jobs in self._records.items():
             stream = state.streams.get(name)

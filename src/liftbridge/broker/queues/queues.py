@@ -1,8 +1,8 @@
-"""The queues that this server leads: loads them when they are needed, and reports their metrics.
+"""Manages the queues that this server leads: loads them on demand and reports their metrics.
 
-A queue is loaded by its first call, and stays until the leadership ends. The server also loads the queues
-that nobody calls, because a queue without workers is the one that needs an alert. That resumes no paused
-partition.
+A queue is loaded by its first call and stays loaded until the leadership ends. The server also loads queues
+that get no calls, because a queue without workers is exactly the one that needs an alert. Loading those never
+resumes a paused partition.
 
 Tests: tests/system/server/test_server_queues.py.
 """
@@ -19,12 +19,12 @@ import trio
 
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.parts import Parts
-from liftbridge.broker.queues.dead_letters import DeadLetters, extend_retention
+from liftbridge.broker.queues.dead_letters import DeadLetterStore, extend_retention
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
-from liftbridge.broker.queues.isolation_polls import IsolationPolls
-from liftbridge.broker.queues.leaders import Leaders, deposed
-from liftbridge.broker.queues.loading import Loads
-from liftbridge.broker.queues.running import RunningQueue, Services, now
+from liftbridge.broker.queues.isolation_polls import IsolationPoller
+from liftbridge.broker.queues.leaders import PartitionLeaderClient, deposed
+from liftbridge.broker.queues.loading import BackgroundLoader
+from liftbridge.broker.queues.running import QueueDependencies, RunningQueue, now
 from liftbridge.broker.queues.store import Erase, QueueStore
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.metadata.brokers import BrokerState
@@ -46,39 +46,39 @@ from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.util.prometheus import Families
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
-REFRESH_SECONDS = 10.0
-# How long a server that stops waits for the last writes.
-STOP_SECONDS = 1.0
+REFRESH_INTERVAL = 10.0
+# How long a stopping server waits for the last state writes.
+SHUTDOWN_TIMEOUT = 1.0
 
-Key = tuple[str, int, str]
-"""A stream, a partition and a group."""
+QueueKey = tuple[str, int, str]
+"""The stream, partition and group that identify a queue."""
 
 logger = logging.getLogger("liftbridge.queues")
 
 
-class Queues:
-    """See the module. Methods raise RpcFailedError and MetadataError."""
+class QueueManager:
+    """The manager of the locally led work queues. Methods raise RpcFailedError and MetadataError."""
 
     def __init__(self, parts: Parts, tasks: trio.Nursery, erase: Erase) -> None:
-        self.leaders = Leaders(parts)
+        self.leaders = PartitionLeaderClient(parts)
         self.store = QueueStore(self.leaders, tasks, erase)
         self.max_open = parts.config.queues.max_open_jobs
-        self.dead_letters = DeadLetters(parts.config, self.leaders)
-        polls = IsolationPolls(self.leaders, self._reserve_workers)
-        self._services = Services(self.leaders.state, self.store, self.dead_letters, polls)
+        self.dead_letters = DeadLetterStore(parts.config, self.leaders)
+        polls = IsolationPoller(self.leaders, self._reserve_workers)
+        self._services = QueueDependencies(self.leaders.state, self.store, self.dead_letters, polls)
         self._config = parts.config
         self._max_metrics = parts.config.http.metrics_max_partitions
         self._tasks = tasks
-        self._running: dict[Key, RunningQueue] = {}
-        self._loads = Loads(tasks)
-        self._names: dict[int, Sequence[pb.Name]] = {}  # by partition of the cursors, as last listed
-        self._described: dict[Key, queue_pb2.QueuePartition] = {}
+        self._running: dict[QueueKey, RunningQueue] = {}
+        self._loads = BackgroundLoader(tasks)
+        self._names: dict[int, Sequence[pb.Name]] = {}  # the last listing of each partition of `__cursors`
+        self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
         self._stopping = False
         self.leaders.controller.subscribe(self._note)
         tasks.start_soon(self._refresh_regularly)
 
     def check_usable(self) -> None:
-        """Refuse queues if cursors are off, or if a server could not keep their state."""
+        """Raise FAILED_PRECONDITION if cursors are disabled or a server is too old to store queue state."""
         self.store.cursors()
         for broker in self.leaders.state.brokers.values():
             if broker.feature_level < QUEUES_LEVEL and broker.state is not BrokerState.REMOVED:
@@ -88,15 +88,15 @@ class Queues:
                     "one there first",
                 )
 
-    async def get(self, key: Key, *, create: bool, new_only: bool = False) -> RunningQueue | None:
-        """Return a queue of a partition that this server leads. None if it does not exist."""
+    async def get(self, key: QueueKey, *, create: bool, new_only: bool = False) -> RunningQueue | None:
+        """Return a queue in a locally led partition, loading it if necessary. None if it does not exist."""
         while (queue := self._running.get(key)) is None or not queue.runs:
             own = await self._loads.run(key, partial(self._load, key, create=create, new_only=new_only))
             if own and not create:
                 return self._running.get(key)
         return queue
 
-    async def _load(self, key: Key, *, create: bool, new_only: bool) -> None:
+    async def _load(self, key: QueueKey, *, create: bool, new_only: bool) -> None:
         self.check_usable()
         if self._stopping:
             raise _stopping()
@@ -141,8 +141,12 @@ class Queues:
         await queue.stored()
 
     async def _may_load(self, partition: Partition, fence: pb.Fence, *, create: bool) -> bool:
-        """A queue that is loaded gets no more state from a restore or from the source of a mirror. So only a
-        worker or an operator loads the copied queue of a mirror, and nobody that of an unfinished restore."""
+        """Return whether a queue may be loaded now.
+
+        A loaded queue accepts no more state from a restore or from the source of a mirror. The copied queue
+        of a mirror is therefore loaded only for a worker or an operator, and that of an unfinished restore
+        not at all.
+        """
         stream = self.leaders.state.stream(partition.stream.name)
         if create and is_unfinished(stream):
             text = f"stream {stream.name!r} is being restored; its queues begin when the restore has ended"
@@ -153,34 +157,35 @@ class Queues:
         return HEAD in answer.parts and not is_copy(answer.parts)
 
     async def _is_paused(self, added: Partition, group: str) -> bool:
-        """Whether a queue was paused before a partition was added to its stream."""
+        """Return whether a queue is paused in partition 0, which a newly added partition inherits."""
         fence = fence_of(added, group)
         fence.name.partition = 0
         parts = (await self.store.ask(Request(kind=Request.READ, fence=fence))).parts
         return pb.Head.FromString(parts.get(HEAD, b"")).paused
 
-    async def _reserve_workers(self, key: Key, poll: pb.IsolationPoll) -> list[str]:
+    async def _reserve_workers(self, key: QueueKey, poll: pb.IsolationPoll) -> list[str]:
         if (queue := await self.get(key, create=False)) is None:
             return []
         busy = queue.core.isolation.answer(poll.name.partition, dict(poll.workers), now().steady)
         queue.step()
         return busy
 
-    async def _run(self, key: Key, queue: RunningQueue) -> None:
+    async def _run(self, key: QueueKey, queue: RunningQueue) -> None:
         await queue.run()
         if self._running.get(key) is queue:
             del self._running[key]
 
     async def stop(self) -> None:
-        """Confirm the results that have arrived, store the letters of dying jobs, and end all calls."""
+        """Confirm the results received so far, store the pending dead letters, and end all calls."""
         self._stopping = True
         running = list(self._running.values())
-        with trio.move_on_after(STOP_SECONDS):
+        with trio.move_on_after(SHUTDOWN_TIMEOUT):
             for queue in running:
                 with suppress(RpcFailedError):  # workers send their results to the next leader
                     await queue.stored()
             for queue in running:
-                with suppress(RpcFailedError, MetadataError):  # the next leader stores them, without reasons
+                # The next leader stores the dead letters, but without their failure reasons.
+                with suppress(RpcFailedError, MetadataError):
                     async with queue.dead_jobs.settled():
                         await queue.stored()
         for queue in running:
@@ -197,7 +202,10 @@ class Queues:
                 self._tasks.start_soon(self.store.erase_old_reasons, number)
 
     async def _remove_deleted(self, stream: str) -> None:
-        """A list removes the queues of deleted streams. If this one fails, a later one does it."""
+        """Remove the queues of a deleted stream, which is a side effect of listing them.
+
+        If this fails, a later listing removes them.
+        """
         number = self.store.partition_of(stream)
         partition = self.leaders.streams.partition(CURSORS_STREAM, number)
         if partition is not None and partition.state is State.LEADING:
@@ -216,12 +224,12 @@ class Queues:
             described = {}
             for queue in self.loaded():
                 key = queue.name.stream, queue.name.partition, queue.name.group
-                with suppress(RpcFailedError, MetadataError):  # the next round tries again
+                with suppress(RpcFailedError, MetadataError):  # the next refresh retries
                     if self._config.http.listen is not None:
                         described[key] = await describe(queue.core.state, queue.partition, queue.limit)
                     await extend_retention(self._config, self.leaders.controller, key[0], edited=False)
             self._described = described
-            await trio.sleep(REFRESH_SECONDS)
+            await trio.sleep(REFRESH_INTERVAL)
 
     async def _load_all(self) -> None:
         for model in self.store.cursors().partitions:
@@ -235,19 +243,19 @@ class Queues:
                     await self.get((name.stream, name.partition, name.group), create=False)
 
     def loaded(self) -> Iterator[RunningQueue]:
-        """Yield the queues that run, each brought up to the current time."""
+        """Yield the running queues, after advancing each to the current time."""
         for queue in list(self._running.values()):
             if queue.runs:
                 queue.tick()
                 yield queue
 
     def add_metrics(self, found: Families) -> None:
-        """Add the figures of the last refresh."""
+        """Add the queue metrics from the last refresh."""
         add_metrics(found, self._described, self._max_metrics)
 
 
 def fence_of(partition: Partition, group: str) -> pb.Fence:
-    """Return the fence of a new run."""
+    """Return a fencing token with a new random run id, for loading a queue."""
     return pb.Fence(
         name=pb.Name(stream=partition.stream.name, partition=partition.model.id, group=group),
         stream_id=partition.stream.stream_id.bytes,

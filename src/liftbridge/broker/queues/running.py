@@ -1,14 +1,14 @@
-"""A queue in a partition that this server leads: does the I/O for its `Queue` (`core/queues/core.py`).
+"""A queue in a partition that this server leads: does the I/O for the state machine in `core/queues/core.py`.
 
-Commits and requests of workers call `step`, which reads and sends new jobs in the same turn. Tasks do what
-has to wait: reads from the disk, writes of the state, dead letters, polls of other partitions, and time.
+Commits and worker requests call `step`, which reads and sends new jobs inline. Background tasks do everything
+that has to wait: disk reads, state writes, dead letters, polls of other partitions, and timers.
 
-The object ends with the leadership, or when its state cannot be stored. Workers then call again, and a new
-object loads what was stored.
+The queue stops when the leadership ends or its state cannot be stored. Workers then reconnect, and a new
+instance loads the stored state.
 
 Invariants:
 - Only committed messages become jobs.
-- Nothing is sent after the end.
+- Nothing is sent after the queue has stopped.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
@@ -30,10 +30,10 @@ from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.publisher import Signal
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, read_batch
-from liftbridge.broker.queues.calls import Sender
-from liftbridge.broker.queues.dead_jobs import RETRY_SECONDS, DeadJobs, LettersUnavailableError
-from liftbridge.broker.queues.dead_letters import DeadLetters
-from liftbridge.broker.queues.isolation_polls import IsolationPolls
+from liftbridge.broker.queues.calls import WorkResponseSender
+from liftbridge.broker.queues.dead_jobs import RETRY_DELAY, DeadJobManager, DeadLettersUnavailableError
+from liftbridge.broker.queues.dead_letters import DeadLetterStore
+from liftbridge.broker.queues.isolation_polls import IsolationPoller
 from liftbridge.broker.queues.leaders import deposed
 from liftbridge.broker.queues.store import QueueStore
 from liftbridge.core.metadata.state import ClusterState
@@ -51,54 +51,54 @@ from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
 
-TICK_SECONDS = 0.25
-# Changes that nobody waits for, such as starts and unhurried results, are stored so much later.
-LAZY_SECONDS = 0.05
-# Between two polls of the other partitions during a trial. Several fit into the shortest lease.
-POLL_SECONDS = 0.2
+TICK_INTERVAL = 0.25
+# The delay before storing changes that nobody waits for, such as job starts and `unhurried` results.
+LAZY_WRITE_DELAY = 0.05
+# The interval between polls of the other partitions during an isolation trial. Several fit into the
+# shortest lease.
+ISOLATION_POLL_INTERVAL = 0.2
 READS_PER_STEP = 4
 
 logger = logging.getLogger("liftbridge.queues")
 
 
 def now() -> Time:
-    """Return the current time."""
     return Time(time.monotonic_ns(), time.time_ns())
 
 
-class Services(NamedTuple):
-    """What all queues of a server share."""
+class QueueDependencies(NamedTuple):
+    """The components that all running queues of a server share."""
 
     cluster: ClusterState
     store: QueueStore
-    dead_letters: DeadLetters
-    polls: IsolationPolls
+    dead_letters: DeadLetterStore
+    polls: IsolationPoller
 
 
-class Jobs(NamedTuple):
-    """The messages of a read: the first three results of `jobs_in`, and `due_time` for those with a delay."""
+class JobBatch(NamedTuple):
+    """The jobs from one log read: the first three results of `jobs_in`, and the due times of delayed jobs."""
 
     encoded: bytes
     offsets: list[int]
     positions: list[int]
     dues: dict[int, int | str]
-    delays: list[tuple[int, int]]  # how long each valid delay is, and when it ends
+    delays: list[tuple[int, int]]  # the length and the due time of each valid delay
 
 
-def read_jobs(frames: bytes) -> Jobs:
-    """Decode the result of a read."""
+def read_jobs(frames: bytes) -> JobBatch:
+    """Convert the frames of a log read to jobs."""
     encoded, offsets, positions, headers = jobs_in(frames)
     dues = {offset: due_time(timestamp, at, delay) for offset, timestamp, at, delay in headers}
     delays = [(due - each[1], due) for each in headers if isinstance(due := dues[each[0]], int)]
-    return Jobs(encoded, offsets, positions, dues, delays)
+    return JobBatch(encoded, offsets, positions, dues, delays)
 
 
 class RunningQueue:
-    """See the module.
+    """A work queue in one locally led partition, with its background tasks and worker calls.
 
     Attributes:
-        error: why it has ended. None while it runs.
-        limit: why it reads no further messages, for people. Empty if it does.
+        error: why the queue has stopped, or None while it runs.
+        limit: a message that explains why the queue reads no further messages. Empty unless it is blocked.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class RunningQueue:
         leading: LeaderRole,
         fence: pb.Fence,
         core: Queue,
-        services: Services,
+        services: QueueDependencies,
     ) -> None:
         self.name = fence.name
         self.partition = partition
@@ -117,13 +117,14 @@ class RunningQueue:
         self._leading = leading
         self._fence = fence
         self._services = services
-        self.dead_jobs = DeadJobs(self, services.dead_letters)
+        self.dead_jobs = DeadJobManager(self, services.dead_letters)
         core.isolation.partition = fence.name.partition
-        self._senders: dict[Call, Sender] = {}
+        self._senders: dict[Call, WorkResponseSender] = {}
         self._scope = trio.CancelScope()
         self._to_read, self._to_write, self._to_poll, self._to_tick = Signal(), Signal(), Signal(), Signal()
         self._reading = False
-        self._write_at = self._tick_at = math.inf  # the tasks sleep until then; `_tick_at` is a wall time
+        # The next wakeup times of the write and tick tasks. `_tick_at` is wall-clock time.
+        self._write_at = self._tick_at = math.inf
         self._wrote = trio.Event()
         self._polled: dict[str, bool] = {}
         self._removed, self._removed_at = core.state.counts.removed, -math.inf  # as last logged
@@ -132,7 +133,7 @@ class RunningQueue:
         return f"queue {shown(self.name.group)} of {self.partition}"
 
     async def run(self) -> None:
-        """Run until the end."""
+        """Run the background tasks until the queue stops."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -145,7 +146,7 @@ class RunningQueue:
                         self._tick,
                     ):
                         nursery.start_soon(self._until_failure, task)
-        except Exception:  # no defect of one queue may stop the server
+        except Exception:  # a bug in one queue must not stop the server
             logger.exception("%s has failed", self)
         finally:
             self.end(rpc_error(StatusCode.UNAVAILABLE, f"{self} has stopped here; call again"))
@@ -160,7 +161,7 @@ class RunningQueue:
 
     @property
     def runs(self) -> bool:
-        """Whether it has not ended, and this server still leads."""
+        """Whether the queue has not stopped and this server still leads its partition."""
         return self.error is None and not self._leading.ended and self.partition.state is State.LEADING
 
     def _why_ended(self) -> RpcFailedError:
@@ -173,14 +174,14 @@ class RunningQueue:
         return deposed(self.partition)
 
     def check(self) -> None:
-        """Raise the reason if it has ended."""
+        """Raise RpcFailedError if the queue has stopped."""
         if not self.runs:
             self.end(self._why_ended())
             assert self.error is not None
-            raise self.error.with_traceback(None)  # all calls share it
+            raise self.error.with_traceback(None)  # all calls share this exception
 
     def end(self, error: RpcFailedError) -> None:
-        """End all tasks and calls."""
+        """Stop the queue: cancel its tasks and fail its calls with `error`."""
         self.error = self.error or error
         self._scope.cancel()
         self._wrote.set()
@@ -189,22 +190,22 @@ class RunningQueue:
 
     # -- calls -------------------------------------------------------------------------------------------
 
-    def attach(self, sender: Sender) -> None:
-        """Send the responses of a call, until `detach`."""
+    def attach(self, sender: WorkResponseSender) -> None:
+        """Start sending jobs and status updates on a call."""
         self._senders[sender.call] = sender
         sender.limit = self.limit or None
         if sender.above_quota:
             self.core.block(sender.call, blocked=True)
         self.partition.subscribers += 1
 
-    def detach(self, sender: Sender) -> None:
-        """A call has ended."""
+    def detach(self, sender: WorkResponseSender) -> None:
+        """Unregister a call that has ended."""
         del self._senders[sender.call]
         self.partition.subscribers -= 1
         self.core.disconnect(sender.call)
 
     def drained(self, call: Call) -> None:
-        """A worker has read all that waited for it, or is within its quota again."""
+        """Resume deliveries to a worker that has read its buffered responses or is back within its quota."""
         sender = self._senders[call]
         self.core.block(call, blocked=sender.above_quota or not sender.has_room)
         self.core.news[call] = None
@@ -217,11 +218,11 @@ class RunningQueue:
         return followers is None or followers.machine.leased(lease, trio.current_time())
 
     def step(self) -> None:
-        """Do what a change of the queue has made possible. This neither waits nor raises."""
+        """Deliver jobs, send status updates and wake tasks after a change. This neither waits nor raises."""
         if not self.runs:
             return
         core, leased = self.core, self._leased
-        self._look_at_log()
+        self._update_from_log()
         if leased and not self._reading:
             self._deliver_at_once()
         news, core.news = core.news, {}
@@ -230,7 +231,7 @@ class RunningQueue:
                 continue
             if call.ended:
                 sender.fail(rpc_error(StatusCode.ABORTED, call.ended))
-            elif sender.has_room and not sender.send_news(leased=leased):
+            elif sender.has_room and not sender.send_status(leased=leased):
                 core.block(call, blocked=True)
         if core.urgent or (core.changed and self._write_at == math.inf):
             self._to_write.set()
@@ -242,7 +243,7 @@ class RunningQueue:
 
     # -- delivering --------------------------------------------------------------------------------------
 
-    def _look_at_log(self) -> None:
+    def _update_from_log(self) -> None:
         data, core = self.partition.data, self.core
         core.end = data.high_watermark + 1
         core.use_spans = self._services.cluster.in_effect(FORMAT_LEVEL)
@@ -260,7 +261,7 @@ class RunningQueue:
         return self.runs
 
     def _deliver_at_once(self) -> None:
-        """Deliver new messages that are in memory. The task does all other reads."""
+        """Deliver new messages that can be read without blocking, and leave all other reads to `_read`."""
         core, partition = self.core, self.partition
         for _ in range(READS_PER_STEP):
             if (wanted := core.wanted()) is None:
@@ -271,7 +272,7 @@ class RunningQueue:
                 frames, following = partition.data.log.reader.read_frames(
                     *wanted, partition.prefix, READ_BYTES, nowait=True
                 )
-            except (OSError, LogError):  # the task repeats the read, and handles the error
+            except (OSError, LogError):  # `_read` repeats the read and handles the error
                 break
             self._deliver(wanted[0], min(following, wanted[1]), frames)
         self._reading = True
@@ -282,14 +283,15 @@ class RunningQueue:
         while True:
             await self._to_read.wait()
             while self.runs and self._leased and (wanted := core.wanted()) is not None:
-                again = self._due(*wanted)
+                redeliveries = self._due(*wanted)
                 try:
-                    frames, following = await self.read(*wanted, again)
-                except LettersUnavailableError as error:
-                    core.postpone(error.offsets, time.time_ns() + int(RETRY_SECONDS * SECOND))
+                    frames, following = await self.read(*wanted, redeliveries)
+                except DeadLettersUnavailableError as error:
+                    core.postpone(error.offsets, time.time_ns() + int(RETRY_DELAY * SECOND))
                 else:
-                    # Jobs that became ready meanwhile would be taken for removed if only a letter has them.
-                    late = set(self._with_letters(self._due(wanted[0], following))).difference(again)
+                    # A retried job that became ready during the read may exist only as a dead letter. Read
+                    # again, or it would be mistaken for removed.
+                    late = set(self._with_letters(self._due(wanted[0], following))).difference(redeliveries)
                     if self.runs and self._leased and not late:
                         self._deliver(wanted[0], following, frames)
                 self.step()
@@ -304,8 +306,10 @@ class RunningQueue:
         return [offset for offset in offsets if self.core.letter_of(offset) != NO_LETTER]
 
     async def read(self, first: int, limit: int, offsets: Sequence[int] = ()) -> tuple[bytes, int]:
-        """Read messages, and return the offset to continue at. Letters replace those of `offsets` that were
-        removed. Raises RpcFailedError."""
+        """Read a range of messages, and return their frames and the next offset. Raises RpcFailedError.
+
+        Retried jobs in `offsets` whose messages were removed are rebuilt from their dead letters.
+        """
         self.check()
         begin = min(max(first, self.partition.data.start_offset), limit)
         frames, following = await read_batch(self.partition, begin, limit, None, reverse=False)
@@ -333,7 +337,7 @@ class RunningQueue:
                 indexes = map(partial(bisect_left, offsets), part)
                 jobs = b"".join(encoded[positions[index] : positions[index + 1]] for index in indexes)
             sender, was_idle = self._senders[call], call.worker.held == len(part)
-            sent = sender.send_jobs(jobs, deliveries, with_news=call in core.news, awaited=was_idle)
+            sent = sender.send_jobs(jobs, deliveries, with_status=call in core.news, awaited=was_idle)
             core.news.pop(call, None)
             if not sent or sender.above_quota:
                 core.block(call, blocked=True)
@@ -347,14 +351,14 @@ class RunningQueue:
             self.tick()
             state, wall = self.core.state, time.time_ns()
             due = state.jobs.next_due
-            self._tick_at = wall + TICK_SECONDS * SECOND if state.workers else math.inf
+            self._tick_at = wall + TICK_INTERVAL * SECOND if state.workers else math.inf
             if due is not None:  # the wall clock may jump meanwhile
                 self._tick_at = min(self._tick_at, due, wall + 10 * SECOND)
             with trio.move_on_after(max(0.001, (self._tick_at - wall) / SECOND)):
                 await self._to_tick.wait()
 
     def tick(self) -> None:
-        """Bring the queue up to the current time."""
+        """Advance the queue's timers to the current time."""
         self.core.tick(now())
         self._note_limit()
         self.step()
@@ -394,10 +398,10 @@ class RunningQueue:
     # -- isolation ---------------------------------------------------------------------------------------
 
     async def _poll(self) -> None:
-        """Keep the other partitions informed of the trials here. The last poll releases the workers."""
+        """Report local isolation trials to the other partitions. A final, empty poll releases the workers."""
         isolation = self.core.isolation
         while True:
-            with trio.move_on_after(POLL_SECONDS if self._polled else math.inf):
+            with trio.move_on_after(ISOLATION_POLL_INTERVAL if self._polled else math.inf):
                 await self._to_poll.wait()
             self._polled = isolation.poll()
             isolation.note_answers(self._polled, await self._services.polls.poll(self.name, self._polled))
@@ -411,7 +415,7 @@ class RunningQueue:
             while not core.changed and not core.urgent:
                 self._write_at = math.inf
                 await self._to_write.wait()
-            self._write_at = trio.current_time() + LAZY_SECONDS
+            self._write_at = trio.current_time() + LAZY_WRITE_DELAY
             if not core.urgent:
                 with trio.move_on_at(self._write_at):
                     while not core.urgent:
@@ -443,7 +447,7 @@ class RunningQueue:
             await self._wrote.wait()
 
     async def delete(self) -> None:
-        """End the queue, and remove its state."""
+        """Stop the queue and delete its stored state."""
         self.end(rpc_error(StatusCode.NOT_FOUND, f"{self} was deleted", Reason.QUEUE_NOT_FOUND))
         answer = await self._services.store.ask(Request(kind=Request.DELETE, fence=self._fence))
         if answer.outcome == Answer.FENCED:

@@ -1,8 +1,8 @@
 """Keeps the state of queues in the stream `__cursors`.
 
-The name of a stream selects the partition for all its queues. The leader of that partition reads their
-records once for each leadership, and from then on writes all of them itself (`core/queues/table.py`). The
-records have a subject on which `__cursors` does not listen, so nobody can publish them.
+All queues of a stream are stored in one partition, chosen by the stream's name. The leader of that partition
+reads their records once per leadership, and is their only writer from then on (`core/queues/table.py`). The
+records have a subject to which `__cursors` does not subscribe, so clients cannot forge them.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
@@ -19,12 +19,12 @@ from functools import partial
 import trio
 
 from liftbridge._log import RecordFilter
-from liftbridge.broker.internal_streams.cursors import SWITCH_ON
+from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.queues.leaders import ASK_SECONDS, Leaders, append, committed, scan
-from liftbridge.broker.queues.loading import Loads
-from liftbridge.broker.queues.old_reasons import OldReasons
+from liftbridge.broker.queues.leaders import REQUEST_TIMEOUT, PartitionLeaderClient, append, committed, scan
+from liftbridge.broker.queues.loading import BackgroundLoader
+from liftbridge.broker.queues.old_reasons import LegacyFailureReasons
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.core.queues.table import Answer, QueueTable, Record, Request
@@ -36,48 +36,50 @@ from liftbridge.protocol.metadata_errors import MetadataError
 STORE = "queues.store"
 
 Erase = Callable[[Stream, int, Sequence[int]], Awaitable[None]]
-"""Erases offsets of a partition, unless they are erased already."""
+"""A function that erases offsets of a partition, skipping those that are already erased."""
 
 logger = logging.getLogger("liftbridge.queues")
 
 
 class QueueStore:
-    """See the module. Methods raise RpcFailedError and MetadataError."""
+    """The persistent state of all queues, in `__cursors`. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, leaders: Leaders, tasks: trio.Nursery, erase: Erase) -> None:
+    def __init__(self, leaders: PartitionLeaderClient, tasks: trio.Nursery, erase: Erase) -> None:
         self._tasks, self._erase = tasks, erase
-        self._old_reasons: dict[int, OldReasons] = {}
+        self._old_reasons: dict[int, LegacyFailureReasons] = {}
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
         self._tables: dict[int, tuple[LeaderRole, QueueTable]] = {}
-        self._loads = Loads(tasks)
+        self._loads = BackgroundLoader(tasks)
         leaders.serve(STORE, Request, self._answer)
 
     def cursors(self) -> Stream:
-        """Return the stream of the cursors."""
+        """Return the stream `__cursors`, or raise FAILED_PRECONDITION if cursors are disabled."""
         stream = self._leaders.state.streams.get(CURSORS_STREAM)
         if stream is None:
-            text = f"queues store their state with the cursors, and cursors are off; {SWITCH_ON}"
+            text = f"queues store their state with the cursors, and cursors are off; {ENABLE_CURSORS_ADVICE}"
             raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
         return stream
 
     def partition_of(self, stream: str) -> int:
-        """Return the partition of the cursors that has the queues of a stream."""
+        """Return the partition of `__cursors` that stores the queues of a stream."""
         return zlib.crc32(stream.encode()) % len(self.cursors().partitions)
 
     async def ask(self, request: Request) -> Answer:
-        """Have a request about one queue decided. What it changes is committed on return."""
+        """Send a request about one queue to the responsible leader. Any change is committed on return."""
         request.cursors_partition = self.partition_of(request.fence.name.stream)
         return await self._leaders.ask((CURSORS_STREAM, request.cursors_partition), STORE, request, Answer)
 
-    async def names(self, number: int, stream: str = "", seconds: float = ASK_SECONDS) -> Sequence[pb.Name]:
-        """Return the queues in a partition of the cursors: those of a stream, or all."""
+    async def names(
+        self, number: int, stream: str = "", seconds: float = REQUEST_TIMEOUT
+    ) -> Sequence[pb.Name]:
+        """List the queues stored in a partition of `__cursors`, optionally only those of one stream."""
         request = Request(kind=Request.LIST, cursors_partition=number)
         request.fence.name.stream = stream
         return (await self._leaders.ask((CURSORS_STREAM, number), STORE, request, Answer, seconds)).names
 
     async def erase_old_reasons(self, number: int) -> None:
-        """Erase what version 0.3 has stored about erased jobs, in a partition that this server leads."""
+        """Erase the failure reasons that version 0.3 stored for erased jobs, in a locally led partition."""
         try:
             table = await self._table(*await self._leaders.leading(CURSORS_STREAM, number))
             if offsets := self._old_reasons[number].of_erased_jobs(self._leaders.state, table):
@@ -106,7 +108,8 @@ class QueueStore:
         """Return the queues that exist, and the records that remove those of deleted streams."""
         answer, records, state = Answer(), [], self._leaders.state
         for fence in table.fences(stream):
-            # The epoch is an index of the metadata log. Before it, this server may not know the stream yet.
+            # The epoch is an index in the metadata log. Until this server has applied it, the stream may be
+            # new rather than deleted.
             if state.applied_index < fence.epoch or state.stream_by_id(uuid.UUID(bytes=fence.stream_id)):
                 answer.names.append(fence.name)
             else:
@@ -120,11 +123,12 @@ class QueueStore:
         return self._tables[number][1]
 
     async def _load(self, partition: Partition, leading: LeaderRole) -> None:
-        table, reasons, end = QueueTable(), OldReasons(), await committed(partition, leading)
+        table, reasons, end = QueueTable(), LegacyFailureReasons(), await committed(partition, leading)
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
             reasons.note(message)
-        await committed(partition, leading)  # only a leader knows that its log has not changed meanwhile
+        # Raises if the leadership ended, in which case the log may have changed.
+        await committed(partition, leading)
         self._tables[partition.model.id] = leading, table
         self._old_reasons[partition.model.id] = reasons
         if reasons.of_erased_jobs(self._leaders.state, table):

@@ -1,9 +1,9 @@
-"""The description of a stream: how it is created elsewhere with the same subjects and settings.
+"""The description of a stream, from which it is recreated elsewhere with the same subjects and settings.
 
-A stream takes the settings that it does not have for itself from its server, and another server may have
-other defaults. A copy therefore gets, as its own, each setting that would otherwise change.
+A stream inherits any setting that it does not set explicitly from its server, and another server may have
+different defaults. A copy therefore sets explicitly each setting that would otherwise change.
 
-The dead letters of a stream's queues are in another stream, which follows it wherever it is copied.
+The dead letters of a stream's queues are in a separate stream, which is copied along with it.
 
 Invariant: the copy of an encrypted stream is encrypted, unless an override says otherwise.
 
@@ -27,14 +27,14 @@ from liftbridge.core.metadata.validation import dead_letter_namespace, dead_lett
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.stream_settings import FIELDS
 
-# Without a value of its own, each of these follows from the retention settings.
+# Unless they are set explicitly, these settings are derived from the retention settings.
 _DERIVED = frozenset({"cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms"})
 _RETENTION = frozenset({"retention_max_bytes", "retention_max_messages", "retention_max_age_ms"})
 # The overrides for a stream that also apply to its dead letters.
 _INHERITED = _RETENTION | {"encryption", "compression", "sync_policy", "min_isr"}
 
 InEffect = Callable[[StreamSettings], StreamSettings]
-"""Returns all settings that would apply, in the target cluster, to a stream with the given own settings."""
+"""A function that returns the effective settings, in the target cluster, for the given explicit ones."""
 
 
 def describe(stream: Stream, in_effect: StreamSettings) -> backup_pb2.Stream:
@@ -68,14 +68,14 @@ def subjects_of(description: backup_pb2.Stream) -> tuple[str, ...]:
 
 
 def settings_in_effect(description: backup_pb2.Stream) -> StreamSettings:
-    """Return all settings that applied to the stream. They are None if an older version has exported it."""
+    """Return the effective settings of the exported stream. All are None in exports by older versions."""
     return settings_of_request(api_pb2.CreateStreamRequest.FromString(description.in_effect))
 
 
 def carried_settings(
     description: backup_pb2.Stream, overrides: StreamSettings, in_target: InEffect | None
 ) -> StreamSettings:
-    """Return the own settings of a copy. `in_target` is None if the target's defaults are unknown."""
+    """Return the explicit settings of a copy. `in_target` is None if its defaults are unknown."""
     settings, wanted = (
         settings_of_request(definition_of(description)),
         settings_in_effect(description).given(),
@@ -99,7 +99,7 @@ def carried_settings(
 def with_settings(
     definition: api_pb2.CreateStreamRequest, settings: StreamSettings
 ) -> api_pb2.CreateStreamRequest:
-    """Return a definition with other settings."""
+    """Return a copy of a stream definition with its settings replaced."""
     request = request_of_settings(settings)
     for name in ("name", "subject", "group", "partitions", "replicationFactor"):
         setattr(request, name, getattr(definition, name))
@@ -111,15 +111,15 @@ def with_settings(
 
 
 def has_server_subject(name: str, subject: str) -> bool:
-    """Whether this is a dead-letter stream that the servers have created, and not a user."""
+    """Return whether this is a dead-letter stream that the servers created, rather than a user."""
     return dead_letter_namespace(name, subject) is not None
 
 
 def moved_subject(description: backup_pb2.Stream, name: str, namespace: str) -> str | None:
-    """Return the subject of the copy of a dead-letter stream that the servers have created, in the namespace
-    of the target. None for every other stream.
+    """Return the subject, in the target's namespace, for the copy of a server-created dead-letter stream.
 
-    A copy of the same name keeps the last token, by which a restore recognises it.
+    Returns None for any other stream. A copy with the same name keeps the subject's last token, by which a
+    restore recognizes it.
     """
     subject = subjects_of(description)[0]
     if not has_server_subject(description.name, subject):

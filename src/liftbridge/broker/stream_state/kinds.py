@@ -1,12 +1,14 @@
 """The kinds of state that a stream has besides its messages, and how each is read, limited and written.
 
-The state of a stream is a set of `State` items of proto/backup.proto. Files, manifests, restores and mirrors
-handle all items alike, and leave what depends on the kind to this module. `read` and `write` run in a server.
+The state of a stream is a set of `State` items (proto/backup.proto). Files, manifests, restores and
+mirrors treat all items alike, and leave the differences between kinds to this module. `read` and `write`
+run in a server.
 
 Invariants:
-- State is read before the ends of the partitions. So it never refers to a message that the export lacks.
-- Where a copy ends earlier than its original, `limit` moves the state back to that end. New messages get the
-  following offsets, and no consumer may take them for handled.
+- State is read before the end offsets of the partitions, so it never refers to a message that
+  the export lacks.
+- If a copy ends earlier than its original, `limit` rewinds the state to that end. New messages will reuse the
+  following offsets, and no consumer may treat them as already handled.
 - In a mirror, `write` does not replace what the mirror's own consumers have stored.
 
 Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
@@ -39,21 +41,21 @@ _NO_POSITION = -1
 
 
 class UnreadableStateError(Exception):
-    """The store of the queues does not answer. An export goes on without them, and reports that."""
+    """The state of the queues cannot be read. An export continues without it and reports the problem."""
 
 
 class StateStores(Protocol):
-    """Where a cluster keeps the state of its streams. Methods raise RpcFailedError and MetadataError."""
+    """Access to the state of streams in a cluster. Methods raise RpcFailedError and MetadataError."""
 
     @property
     def metadata(self) -> ClusterState:
-        """The metadata, as this server knows it."""
+        """This server's copy of the cluster metadata."""
 
     async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
-        """Return the cursors of a stream that one partition of `__cursors` has after a key."""
+        """Return a page of a stream's cursors from one partition of `__cursors`, starting after a key."""
 
     async def put_cursors(self, stream: Stream, cursor_id: str, offsets: Mapping[int, int]) -> None:
-        """Store one cursor in some partitions."""
+        """Store the positions of one cursor id, by partition."""
 
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
         """Return the queues of a stream. Raises UnreadableStateError."""
@@ -64,16 +66,15 @@ class StateStores(Protocol):
     async def erase(
         self, stream: Stream, partition: int, offsets: Sequence[int], *, only_stored: bool = False
     ) -> None:
-        """Erase committed offsets. Those that the partition remembers as erased are skipped, and with
-        `only_stored` also those without a message."""
+        """Erase committed offsets, skipping known erasures and, with `only_stored`, empty offsets."""
 
 
-class Page(NamedTuple):
-    """Some items of one kind.
+class StatePage(NamedTuple):
+    """One page of state items.
 
     Attributes:
-        after: where the next page begins. Empty after the last one.
-        problem: why items are missing.
+        after: the token for the next page, or empty on the last page.
+        problem: why items are missing, if any are.
     """
 
     items: Sequence[State]
@@ -81,13 +82,13 @@ class Page(NamedTuple):
     problem: str = ""
 
 
-class Kind(ABC):
-    """One kind of state.
+class StateKind(ABC):
+    """One kind of stream state, with the operations that export and import it.
 
     Attributes:
-        name: its field in `State`.
-        of_consumers: whether it records the progress of consumers, which a copy may leave out.
-        before_messages: whether a restore writes it before the messages, and not only after them.
+        name: the name of its field in `State`.
+        of_consumers: whether it records the progress of consumers, which a copy may omit.
+        before_messages: whether a restore writes it before the messages as well as after them.
     """
 
     name: str
@@ -95,43 +96,46 @@ class Kind(ABC):
     before_messages = False
 
     @abstractmethod
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
         """Return the page that begins at `after`, which is empty for the first one."""
 
     @abstractmethod
     def limit(self, item: State, end: int) -> None:
-        """Change an item for a partition that lacks the offsets from `end` on."""
+        """Rewind an item, in place, for a partition that lacks the offsets from `end` on."""
 
     @abstractmethod
     def clear(self, item: State) -> bool:
-        """Change an item so that writing it removes it. Returns False if it cannot be removed."""
+        """Turn an item, in place, into one whose import removes it. Returns False if that is impossible."""
 
     @abstractmethod
     async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
-        """Store items that have the same name. This may be repeated."""
+        """Store items that all have the same name. This is idempotent."""
 
 
-class Cursors(Kind):
-    """Named positions, including those of consumer groups."""
+class CursorStateKind(StateKind):
+    """The cursors of a stream, including the positions of consumer groups."""
 
     name = "cursor"
-    before_messages = True  # otherwise a group that joins during the restore would begin anew
+    before_messages = True  # otherwise a group that joins during the restore would start from scratch
 
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
         # `after` begins with the number of the partition of `__cursors`, as in older versions.
         cursors = stores.metadata.streams.get(CURSORS_STREAM)
         count, number = 0 if cursors is None else len(cursors.partitions), int.from_bytes(after[:4], "big")
         if number >= count:
-            return Page(())
+            return StatePage(())
         page = await stores.cursor_page(stream.name, number, after[4:])
         items = [
             State(name=each.cursor_id, partition=each.partition, cursor=each.offset) for each in page.cursors
         ]
         number += not page.last
-        return Page(items, number.to_bytes(4, "big") + page.last if number < count else b"", page.problem)
+        return StatePage(
+            items, number.to_bytes(4, "big") + page.last if number < count else b"", page.problem
+        )
 
     def limit(self, item: State, end: int) -> None:
-        if item.cursor >= end and not item.name.startswith(BEGUN_CURSORS):  # those count partitions
+        # Those cursors hold partition counts, not offsets.
+        if item.cursor >= end and not item.name.startswith(BEGUN_CURSORS):
             item.cursor = FROM_OLDEST if end == 0 and item.name.startswith(GROUP_CURSORS) else end - 1
 
     def clear(self, item: State) -> bool:
@@ -142,12 +146,12 @@ class Cursors(Kind):
         await stores.put_cursors(stream, items[0].name, {each.partition: each.cursor for each in items})
 
 
-class Queues(Kind):
-    """Work queues: finished, open, delayed and dead jobs, delivery counts and settings."""
+class QueueStateKind(StateKind):
+    """The work queues of a stream: finished, open, delayed and dead jobs, delivery counts and settings."""
 
     name = "queue"
 
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
         def key(name: queue_state_pb2.Name) -> bytes:
             return name.partition.to_bytes(4, "big") + name.group.encode()
 
@@ -156,7 +160,7 @@ class Queues(Kind):
                 (each for each in await stores.queue_names(stream.name) if key(each) > after), key=key
             )
         except UnreadableStateError as error:
-            return Page((), problem=str(error))
+            return StatePage((), problem=str(error))
         items, size = list[State](), 0
         for name in names:
             answer = await stores.ask_queues(transfer.read_request(name, stream.stream_id.bytes))
@@ -165,8 +169,8 @@ class Queues(Kind):
                 items.append(State(name=name.group, partition=name.partition, queue=queue))
                 size += queue.ByteSize()
             if size >= PAGE_BYTES:
-                return Page(items, key(name))
-        return Page(items)
+                return StatePage(items, key(name))
+        return StatePage(items)
 
     def limit(self, item: State, end: int) -> None:
         transfer.limit(item.queue, end)
@@ -190,23 +194,25 @@ def _dead_stream_id(stores: StateStores, stream: Stream) -> bytes:
     return b"" if dead is None else dead.stream_id.bytes
 
 
-class Erasures(Kind):
-    """The latest erased offsets. With them, a copy drops what it already has, and no dead letter brings an
-    erased job back."""
+class ErasureStateKind(StateKind):
+    """The most recently erased offsets.
+
+    They let a copy erase messages that it already has, and keep a dead letter from reviving an erased job.
+    """
 
     name = "erasures"
     of_consumers = False
 
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> Page:
+    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
         items, size = list[State](), 0
         for partition in stream.partitions[int(after or 0) :]:
             if size >= PAGE_BYTES:
-                return Page(items, b"%d" % partition.id)
+                return StatePage(items, b"%d" % partition.id)
             if (erased := partition.erasures).offsets:
                 erasures = backup_pb2.Erasures(offsets=erased.offsets, forgotten=erased.forgotten)
                 items.append(State(partition=partition.id, erasures=erasures))
                 size += erasures.ByteSize()
-        return Page(items)
+        return StatePage(items)
 
     def limit(self, item: State, end: int) -> None:
         item.erasures.offsets[:] = [each for each in item.erasures.offsets if each < end]
@@ -219,10 +225,12 @@ class Erasures(Kind):
             await stores.erase(stream, item.partition, item.erasures.offsets)
 
 
-KINDS: Mapping[str, Kind] = {kind.name: kind for kind in (Cursors(), Queues(), Erasures())}
-"""By name. A page token has the position of its kind here, so add new kinds at the end."""
+KINDS: Mapping[str, StateKind] = {
+    kind.name: kind for kind in (CursorStateKind(), QueueStateKind(), ErasureStateKind())
+}
+"""All kinds by name. Page tokens contain a kind's position in this mapping, so add new kinds at the end."""
 
 
-def kind_of(item: State) -> Kind | None:
-    """Return the kind of an item. None if only a newer version knows it."""
+def kind_of(item: State) -> StateKind | None:
+    """Return the kind of an item, or None if it comes from a newer version."""
     return KINDS.get(item.WhichOneof("kind") or "")

@@ -13,18 +13,19 @@ from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
 from liftbridge.util.words import ADDED_HEADERS
 
-# Searching the encoded message for the header spares most messages from being decoded.
+# Searching the encoded message for the TTL header avoids decoding most messages.
 _may_expire = re.compile(rb"-[Tt][Tt][Ll]").search
 
 
 def stored_form(received: bytes) -> bytes:
-    """A message as it is in a backup: without what the server adds, and without the name of its stream."""
+    """Convert a message to its backup form, without stream, partition and server-added headers."""
     message = api_pb2.Message.FromString(received)
     message.stream = ""
     message.partition = 0
     headers = message.headers
     for name in ADDED_HEADERS:
-        if name in headers:  # `pop` is written in Python, and takes a quarter of the time here
+        # `pop` is implemented in Python, and would take a quarter of this function's time
+        if name in headers:
             del headers[name]
     return message.SerializeToString(deterministic=True)
 

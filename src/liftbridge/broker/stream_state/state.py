@@ -1,7 +1,7 @@
 """Exports and imports the state of a stream, whatever its kinds (`kinds.py`).
 
-A server answers `ExportStream` with `read_page`, and `export_stream` collects these pages for a backup or a
-mirror. `import_state` stores items, for `RestoreState` or for a mirror.
+A server responds to `ExportStream` with `read_page`, and `export_stream` collects these pages for a backup or
+a mirror. `import_state` stores items, for `RestoreState` or for a mirror.
 
 Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from liftbridge import client as lc
-from liftbridge.broker.stream_state.kinds import KINDS, PAGE_BYTES, Kind, Page, StateStores, kind_of
+from liftbridge.broker.stream_state.kinds import KINDS, PAGE_BYTES, StateKind, StatePage, StateStores, kind_of
 from liftbridge.client._cluster.backups import StreamCursor, StreamExport
 from liftbridge.client._cluster.streams import requested
 from liftbridge.core.metadata.model import request_of_settings
@@ -38,11 +38,7 @@ ItemKey = tuple[str, int, str]
 
 @dataclass
 class ExportedStream:
-    """All of a stream but its messages.
-
-    Attributes:
-        problem: why some of the state is missing. Empty if none is.
-    """
+    """A stream's description and state, without messages. `problem` says why any state is missing."""
 
     description: backup_pb2.Stream
     items: list[State] = field(default_factory=list)
@@ -62,27 +58,28 @@ class ExportedStream:
 # -- in a server -----------------------------------------------------------------------------------------
 
 
-async def read_page(stores: StateStores, stream: Stream, after: bytes) -> Page:
-    """Return a page with items of any kinds. The first byte of `after` is the position of a kind."""
+async def read_page(stores: StateStores, stream: Stream, after: bytes) -> StatePage:
+    """Return a page of items of all kinds. The first byte of the token `after` is an index into `KINDS`."""
     kinds, items, size, problem = list(KINDS.values()), list[State](), 0, ""
     position, after = (after[0], after[1:]) if after else (0, b"")
     while position < len(kinds):
         if size >= PAGE_BYTES:
-            return Page(items, bytes([position]) + after, problem)
+            return StatePage(items, bytes([position]) + after, problem)
         page = await kinds[position].read(stores, stream, after)
         items += page.items
         size += sum(each.ByteSize() for each in page.items)
         problem, after = problem or page.problem, page.after
-        # Queues are stored with the cursors, so they would only fail again, after a timeout.
+        # After a problem, skip other consumer state: queues are stored with the cursors, and would only time
+        # out too.
         while not after and (position := position + 1) < len(kinds):
             if not (problem and kinds[position].of_consumers):
                 break
-    return Page(items, b"", problem)
+    return StatePage(items, b"", problem)
 
 
 async def import_state(stores: StateStores, stream: Stream, items: Iterable[State]) -> None:
     """Store items in a stream. Raises the first error of `stores` after all writes have ended."""
-    groups: defaultdict[tuple[Kind, str], list[State]] = defaultdict(list)
+    groups: defaultdict[tuple[StateKind, str], list[State]] = defaultdict(list)
     for item in items:
         if (kind := kind_of(item)) is not None:
             groups[kind, item.name].append(item)
@@ -132,10 +129,10 @@ async def export_stream(client: lc.Client, name: str) -> ExportedStream:
 
 
 async def _describe_older(client: lc.Client, name: str, page: StreamExport) -> backup_pb2.Stream:
-    """Return the description of a stream on a server that does not export one."""
+    """Build the description of a stream on a server that is too old to export one."""
     description = backup_pb2.Stream(name=name, definition=page.definition, readonly=page.readonly)
     description.created = (await client.stream(name)).creation_timestamp
-    with suppress(lc.PermissionDeniedError):  # the login of a mirror does not need this right
+    with suppress(lc.PermissionDeniedError):  # a mirror's login need not have this permission
         found = (await client.cluster.streams([name])).get(name)
         if found is not None and found.settings is not None:
             settings = stream_settings({each: getattr(found.settings, each) for each in SETTINGS})
@@ -144,7 +141,7 @@ async def _describe_older(client: lc.Client, name: str, page: StreamExport) -> b
 
 
 def stream_settings(arguments: Mapping[str, object]) -> StreamSettings:
-    """Convert settings in the form of the arguments of `create_stream`."""
+    """Convert keyword arguments of `create_stream` to stream settings."""
     return StreamSettings(**{SETTINGS[name].field: value for name, value in requested(arguments).items()})
 
 
@@ -160,13 +157,13 @@ def by_key(items: Iterable[State]) -> dict[ItemKey, State]:
 
 
 def limited(items: Iterable[State], ends: Mapping[int, int]) -> list[State]:
-    """Return the items for a copy in which some partitions lack the offsets from their end on."""
+    """Return the items, rewound for a copy whose partitions end at the offsets in `ends`."""
     result = []
     for item in items:
-        kind = kind_of(item)
-        result.append(item if kind is None or item.partition not in ends else _copy(item))
-        if kind is not None and item.partition in ends:
-            kind.limit(result[-1], ends[item.partition])
+        if (kind := kind_of(item)) is not None and item.partition in ends:
+            item = _copy(item)
+            kind.limit(item, ends[item.partition])
+        result.append(item)
     return result
 
 
@@ -221,7 +218,7 @@ def _split(item: State, max_bytes: int) -> Iterator[State]:
 
 
 def state_blocks(stream: str, items: Sequence[State]) -> Iterator[backup_pb2.Block]:
-    """Yield the blocks that store items. Cursors keep the form that older programs read."""
+    """Yield the backup blocks for state items. Cursors keep the format that older versions can read."""
     for batch in in_batches((each for each in items if each.HasField("cursor")), PAGE_BYTES):
         cursors = [
             {"cursor_id": each.name, "partition": each.partition, "offset": each.cursor} for each in batch
@@ -233,7 +230,7 @@ def state_blocks(stream: str, items: Sequence[State]) -> Iterator[backup_pb2.Blo
 
 
 def items_in(block: backup_pb2.Block) -> tuple[str, Sequence[State]] | None:
-    """Return the stream and the items of a block of `state_blocks`. None for other blocks."""
+    """Return the stream name and items of a block from `state_blocks`, or None for any other block."""
     if block.HasField("cursors"):
         return block.cursors.stream, [_cursor_item(each) for each in block.cursors.cursors]
     return (block.states.stream, block.states.items) if block.HasField("states") else None

@@ -1,7 +1,11 @@
-"""Work queues, without I/O: time, messages and stored state are arguments, so simulations can run them.
+"""The state machine of work queues. It does no I/O, so simulations can run it.
 
-`core.py` decides which worker gets a job and what becomes of it, and `isolation.py` finds the job that kills
-its workers. `commands.py` has the changes that operators ask for. `jobs.py` and `spans.py` keep the open
-jobs, and `stored.py` encodes the state. `table.py` holds the stored state and fences old leaders. `delays.py`
-reads the headers that delay a job. docs/reference/queue-protocol.md explains the rules.
+- `leases.py` tracks which worker holds which job and applies their results. `core.py` builds on it, and
+  decides which messages to read and deliver.
+- `isolation.py` finds the job that crashes its workers. `commands.py` has the changes that operators request.
+- `state.py`, `jobs.py` and `spans.py` hold the state, and `delays.py` parses the headers that delay a job.
+- `stored.py` encodes the state, `table.py` stores it and fences old leaders, and `transfer.py` copies it
+  to another stream.
+
+docs/reference/queue-protocol.md explains the rules.
 """

@@ -1,6 +1,7 @@
 """The changes that operators make to the open jobs of a queue in one partition.
 
-The caller reads what they need from the log, and handles the dead jobs, which it finds by their letters.
+The caller does any log reads that a change needs. It also handles dead jobs, which exist only
+as dead letters.
 
 Tests: tests/system/server/test_server_queue_commands.py.
 """
@@ -12,7 +13,7 @@ from liftbridge.proto import queue_pb2 as pb
 
 
 def purge(queue: Queue) -> int:
-    """Drop all jobs but the dying ones. Returns their number."""
+    """Drop all jobs except those whose dead letters are pending, and return how many were dropped."""
     state, jobs = queue.state, queue.state.jobs
     dropped = (jobs.plain | jobs.tracked.keys()) - jobs.dying.keys()
     queue.revoke(dropped)
@@ -23,34 +24,36 @@ def purge(queue: Queue) -> int:
 
 
 def set_paused(queue: Queue, *, paused: bool) -> int:
-    """Stop or continue delivering. Returns how many jobs the workers hold.
+    """Pause or resume deliveries, and return how many jobs the workers hold.
 
-    They keep their reserves, because they may be starting these jobs right now.
+    Workers keep their reserved jobs, because they may be starting them at this moment.
     """
     queue.state.paused, queue.changed = paused, True
     return sum(worker.held for worker in queue.state.workers.values())
 
 
 def forget_lost(queue: Queue) -> int:
-    """End the report of the jobs that retention has removed. Returns their number."""
+    """Reset the count of jobs lost to retention, and return its previous value."""
     count, queue.state.counts.lost = queue.state.counts.lost, 0
     queue.changed = True
     return count
 
 
 def count_below(queue: Queue, offset: int) -> int:
-    """Return how many jobs below an offset were read and are open. A span counts if all of it is below."""
+    """Count the open jobs below an offset that have been read. A span counts only if it is entirely below."""
     state, jobs = queue.state, queue.state.jobs
     below = sum(each < offset and each not in jobs.dying for each in (*jobs.plain, *jobs.tracked))
     return below + sum(span.count for span in state.spans if span.end <= offset)
 
 
 def seek(queue: Queue, offset: int, *, dropped: int, absent: int) -> None:
-    """Make each message from an offset on a new job, and drop the open jobs before it, but not dying ones.
+    """Make every message from `offset` on a new job, and drop the open jobs before it.
+
+    Earlier jobs whose dead letters are pending are kept.
 
     Arguments:
-        dropped: the number of those jobs.
-        absent: how many offsets from there on have no message.
+        dropped: the number of dropped jobs, for the statistics.
+        absent: how many offsets from `offset` on have no message.
     """
     state, jobs = queue.state, queue.state.jobs
     queue.revoke((jobs.plain | jobs.tracked.keys()) - {each for each in jobs.dying if each < offset})
@@ -61,7 +64,7 @@ def seek(queue: Queue, offset: int, *, dropped: int, absent: int) -> None:
 
 
 def state_of(queue: Queue, offset: int) -> pb.JobState:
-    """Return the state of a job that is not in a span. A dead one counts as finished, unless it is dying."""
+    """Return the state of a job that is not in a span. A stored dead letter counts as finished."""
     jobs = queue.state.jobs
     if not queue.was_read(offset):
         return pb.WAITING
@@ -76,7 +79,7 @@ def state_of(queue: Queue, offset: int) -> pb.JobState:
 
 
 def make_due(queue: Queue, offset: int) -> None:
-    """Let a delayed job wait for a worker, also if it is not read yet. A dying one begins anew."""
+    """Make a delayed job ready now, even if it is unread. A job that is about to die starts over."""
     state, jobs = queue.state, queue.state.jobs
     if not queue.was_read(offset):
         state.ahead.add(offset)
@@ -89,7 +92,7 @@ def make_due(queue: Queue, offset: int) -> None:
 
 
 def drop(queue: Queue, offset: int) -> None:
-    """Drop an open job, also if it is not read yet."""
+    """Drop an open job, even if it is still unread."""
     if queue.was_read(offset):
         queue.revoke({offset})
     else:

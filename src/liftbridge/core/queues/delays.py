@@ -8,29 +8,28 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.native._wire import delay_of, deliver_at_of
 
 SECOND = 1_000_000_000
-# The year 2255, as in native/wire/delays.pxi, which parses the values.
+# The latest due time, in the year 2255. It matches native/wire/delays.pxi, which parses the headers.
 _LATEST = 9_000_000_000 * SECOND
 
 _MAX_LONGEST = 16
 
 
 class LongestDelays:
-    """Tracks the longest delay among the jobs that are not due yet, to compare it with the retention.
+    """The longest delays among the jobs that are not due yet, for comparison with the retention.
 
-    Attributes:
-        pairs: delays and due times, in ns. Delays fall and due times rise, because a job is of no interest if
-            another has a longer delay and is due later.
+    `pairs` holds (delay, due time) in ns, with decreasing delays and increasing due times: a job is
+    irrelevant if another one has a longer delay and is also due later.
     """
 
     def __init__(self, pairs: Iterable[tuple[int, int]] = ()) -> None:
         self.pairs = list(pairs)
 
     def longest(self, wall: int) -> int:
-        """Return the longest delay of a job that is due after a time; 0 if there is none."""
+        """Return the longest delay of any job that is due after `wall`, or 0 if there is none."""
         return next((delay for delay, due in self.pairs if due > wall), 0)
 
     def add(self, pairs: Iterable[tuple[int, int]], wall: int) -> None:
-        """Note the delays and due times of jobs."""
+        """Record the delays and due times of new jobs."""
         kept: list[tuple[int, int]] = []
         for pair in sorted((*self.pairs, *pairs), reverse=True):
             if pair[1] > (kept[-1][1] if kept else wall):
@@ -42,11 +41,9 @@ class LongestDelays:
 
 
 def due_time(timestamp: int, deliver_at: bytes | None, delay: bytes | None) -> int | str:
-    """Return when a job is due, in ns since the epoch, or the reason why its headers are invalid.
+    """Return when a job is due, in ns since the epoch, or an error message if its headers are invalid.
 
-    Arguments:
-        timestamp: of the message.
-        deliver_at, delay: the values of the headers; None for a missing one.
+    The arguments are the message's timestamp and the values of the two headers, with None for a missing one.
     """
     at = 0 if deliver_at is None else deliver_at_of(deliver_at)
     if at < 0:

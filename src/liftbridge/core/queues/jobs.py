@@ -1,12 +1,13 @@
 """The open jobs of a queue in one partition: those that were read and are not finished.
 
-Most jobs succeed at their first delivery. Such a plain job is only an offset in a set, so batches of them
-need no bytecode per job. A job that is delayed or has failed gets a `Job`. These are stored in pages, and a
-write has only the pages that have changed.
+Most jobs succeed on their first delivery. Such a "plain" job is just an offset in a set, so batches of them
+need no bytecode per job. A job that is delayed or has failed is "tracked", with a `TrackedJob`. Tracked
+jobs are stored in pages, and a write contains only the pages that have changed.
 
 Invariants:
 - An open job is either in `plain` or in `tracked`.
-- It is in one of `ready`, `suspects`, `deferred`, `delayed` and `dying`, or else one worker holds it.
+- An open job is either held by one worker, or in one of `ready`, `suspects`, `deferred`,
+  `delayed` and `dying`.
 """
 
 from __future__ import annotations
@@ -17,27 +18,29 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import takewhile
 
-# Neighbours share a page. The numbers of pages repeat, so a queue has a limited number of keys.
+# Neighbouring offsets share a page. Page numbers wrap around, which bounds the number of keys per queue.
 PAGE_OFFSETS = 32
 PAGES = 4096
 NO_LETTER = -1
-# A job that was released so often after its start goes to the back.
+# A job that has been released this many times after its start goes to the back of the queue.
 DEFERRING_RELEASES = 2
 
 
 @dataclass(slots=True)
-class Job:
-    """What is known of a job that is not plain.
+class TrackedJob:
+    """The details of an open job that is delayed, has failed or was released.
 
     Attributes:
-        failures: deliveries that have failed. A running one does not count yet.
-        due: when it may be delivered, in ns since the epoch.
-        letter: the offset of the dead letter from which it came back. That copy replaces a removed message.
-        reason: why it is dying. It may quote the job, so it is never stored: an erasure could not remove it.
-        since: if the letter of a dying job is stored already, then at this offset or later.
-        crashes: how many workers have died with it since it last had a result. Above 0, it is a suspect.
+        failures: the number of failed deliveries, not counting the current one.
+        due: when the job may be delivered, in ns since the epoch.
+        letter: the offset of the dead letter from which the job was retried. That copy is used if the
+            original message is removed.
+        reason: why the job has failed for good. It may quote the job, so it is never stored in the queue's
+            state, where an erasure could not remove it.
+        since: the lowest offset at which the job's dead letter may already be stored.
+        crashes: how many workers have died with the job since its last result. Above 0, it is a suspect.
         batch: how many suspects may run together, including this one.
-        releases: how often a worker has given it back after its start.
+        releases: how often a worker has returned the job after starting it.
     """
 
     failures: int = 0
@@ -56,19 +59,19 @@ def page_of(offset: int) -> int:
 
 
 class OpenJobs:
-    """See the module.
+    """The open jobs of a queue in one partition, indexed by what they are waiting for.
 
     Attributes:
         ready, suspects: the offsets of the jobs that are due, in ascending order.
-        deferred: jobs that went to the back, each with the offset up to which other jobs go first.
-        dying: jobs that become dead letters, each with the number of the write that stores this.
+        deferred: the jobs sent to the back, each with the offset up to which other jobs go first.
+        dying: the jobs that will become dead letters, each with the number of the write that records this.
         pages: the offsets of the tracked jobs on each page.
-        changed_pages: those that the next write has to store.
+        changed_pages: the pages that the next write has to store.
     """
 
     def __init__(self) -> None:
         self.plain: set[int] = set()
-        self.tracked: dict[int, Job] = {}
+        self.tracked: dict[int, TrackedJob] = {}
         self.ready: list[int] = []
         self.suspects: list[int] = []
         self.deferred: dict[int, int] = {}
@@ -76,7 +79,7 @@ class OpenJobs:
         self.dying: dict[int, int] = {}
         self.pages: dict[int, set[int]] = {}
         self.changed_pages: set[int] = set()
-        self._timers: list[tuple[int, int]] = []  # a heap of times and offsets; some may be outdated
+        self._timers: list[tuple[int, int]] = []  # a heap of (due time, offset), with stale entries
 
     def __len__(self) -> int:
         return len(self.plain) + len(self.tracked)
@@ -89,19 +92,19 @@ class OpenJobs:
         job = self.tracked.get(offset)
         return 0 if job is None else job.failures
 
-    def change(self, offset: int) -> Job:
-        """Return a job for the caller to change. It is open and tracked from here on."""
+    def change(self, offset: int) -> TrackedJob:
+        """Return a job for the caller to modify, and mark its page as changed. The job becomes tracked."""
         page = page_of(offset)
         self.changed_pages.add(page)
         job = self.tracked.get(offset)
         if job is None:
             self.plain.discard(offset)
             self.pages.setdefault(page, set()).add(offset)
-            job = self.tracked[offset] = Job()
+            job = self.tracked[offset] = TrackedJob()
         return job
 
     def finish(self, offsets: set[int]) -> None:
-        """Forget open jobs that are in none of the lists."""
+        """Remove finished jobs. They must already have been withdrawn from the waiting lists."""
         for offset in offsets - self.plain if self.tracked else ():
             del self.tracked[offset]
             page = page_of(offset)
@@ -112,7 +115,7 @@ class OpenJobs:
         self.plain -= offsets
 
     def make_ready(self, offsets: Collection[int]) -> None:
-        """Let open jobs wait for a worker."""
+        """Make open jobs available for delivery."""
         tracked = self.tracked
         if suspects := {offset for offset in tracked.keys() & offsets if tracked[offset].crashes}:
             _insert(self.suspects, suspects)
@@ -120,20 +123,20 @@ class OpenJobs:
         _insert(self.ready, offsets)
 
     def undefer(self, position: float) -> None:
-        """Make the deferred jobs ready that wait for no offset beyond a position."""
+        """Make deferred jobs ready once the read position has reached the offset that they wait for."""
         due = list(takewhile(lambda offset: self.deferred[offset] <= position, self.deferred))
         for offset in due:
             del self.deferred[offset]
         self.make_ready(due)
 
     def delay(self, offset: int, due: int) -> None:
-        """Let a job wait for a time."""
+        """Delay a job until the wall-clock time `due`."""
         self.change(offset).due = due
         self.delayed.add(offset)
         heapq.heappush(self._timers, (due, offset))
 
     def withdraw(self, offsets: set[int]) -> None:
-        """Take jobs out of the lists in which they wait."""
+        """Remove jobs from the lists in which they wait."""
         _remove(self.ready, offsets)
         _remove(self.suspects, offsets)
         for offset in self.deferred.keys() & offsets:
@@ -144,11 +147,11 @@ class OpenJobs:
 
     @property
     def next_due(self) -> int | None:
-        """No delayed job is due before this time. None without any."""
+        """A lower bound on the due time of all delayed jobs, or None if there are none."""
         return self._timers[0][0] if self._timers else None
 
     def wake(self, wall: int) -> None:
-        """Make the delayed jobs ready that are due at a time."""
+        """Make the delayed jobs ready whose due time has come."""
         woken = []
         while self._timers and self._timers[0][0] <= wall:
             due, offset = heapq.heappop(self._timers)

@@ -1,8 +1,8 @@
-"""Delayed jobs that take no memory of their own, so that a queue can have millions of them.
+"""Stores delayed jobs without per-job memory, so that a queue can have millions of them.
 
-The log already stores when each job is due, in its headers. A span therefore records only a range of offsets,
-how many jobs in it are still delayed, and when the first of them is due. At that time the leader reads the
-range again and takes the earliest jobs out.
+The log already records each job's due time in its headers. A span therefore stores only a range of offsets,
+the number of jobs in it that are still delayed, and the earliest due time. At that time the leader reads the
+range again and takes the earliest jobs out of the span.
 
 Invariants:
 - The jobs of a span are exactly the messages in its range whose headers name a time later than `after`.
@@ -19,22 +19,22 @@ from liftbridge.util.quantities import SECOND
 
 # A span lies within one aligned block of this many offsets, which limits the cost of reading it again.
 BLOCK_OFFSETS = 1024
-# The spans of neighbouring blocks share a stored part. The numbers of parts repeat, as those of pages do.
+# The spans of neighbouring blocks are stored in one part. Part numbers wrap around, as page numbers do.
 PART_OFFSETS = 64 * BLOCK_OFFSETS
 PARTS = 4096
-# Jobs leave their span this long before they are due.
+# Jobs are taken out of their span this long before they are due.
 LEAD_TIME = SECOND
-# A read takes out up to this many later jobs too, so that a span is not read once for each job.
+# A read also takes out up to this many later jobs, so that a span is not read once per job.
 READ_AHEAD = 32
 
 
 @dataclass(slots=True)
-class Span:
-    """The delayed jobs among the offsets from `first` up to `end`. Times are ns since the epoch.
+class DelayedJobSpan:
+    """The delayed jobs among the offsets from `first` up to `end`. Times are in ns since the epoch.
 
     Attributes:
-        after: see the module.
-        earliest, latest: none of its jobs is due outside of these times.
+        after: only messages that are due after this time belong to the span.
+        earliest, latest: bounds on the due times of its jobs.
     """
 
     first: int
@@ -45,44 +45,42 @@ class Span:
     latest: int
 
 
-class Spans:
-    """The spans of a queue in one partition.
+class DelayedJobSpans:
+    """All spans of delayed jobs of a queue in one partition.
 
     Attributes:
-        count: the jobs in all spans.
-        parts: the spans of each stored part, by their first offsets.
-        changed_parts: those that the next write has to store.
+        count: the number of jobs in all spans.
+        parts: the spans of each stored part, by first offset.
+        changed_parts: the parts that the next write has to store.
     """
 
     def __init__(self) -> None:
         self.count = 0
-        self.parts: dict[int, dict[int, Span]] = {}
+        self.parts: dict[int, dict[int, DelayedJobSpan]] = {}
         self.changed_parts: set[int] = set()
-        self._timers: list[tuple[int, int]] = []  # a heap of times and first offsets; some may be outdated
-        self._growing: Span | None = None  # the span that newly read jobs may join
+        self._timers: list[tuple[int, int]] = []  # a heap of (due time, first offset), with stale entries
+        self._growing: DelayedJobSpan | None = None  # the span that newly read jobs may join
 
-    def __iter__(self) -> Iterator[Span]:
+    def __iter__(self) -> Iterator[DelayedJobSpan]:
         return (span for part in self.parts.values() for span in part.values())
 
-    def starting_at(self, offset: int) -> Span | None:
-        """Return the span whose first offset this is."""
+    def starting_at(self, offset: int) -> DelayedJobSpan | None:
+        """Return the span that starts at an offset, if any."""
         return self.parts.get(_part_of(offset), {}).get(offset)
 
-    def containing(self, offset: int) -> Span | None:
-        """Return the span whose range has an offset."""
+    def containing(self, offset: int) -> DelayedJobSpan | None:
+        """Return the span whose range contains an offset, if any."""
         spans = self.parts.get(_part_of(offset), {}).values()
         return next((span for span in spans if span.first <= offset < span.end), None)
 
-    def add(self, span: Span) -> None:
-        """Add a span whose jobs are known."""
+    def add(self, span: DelayedJobSpan) -> None:
         part = _part_of(span.first)
         self.parts.setdefault(part, {})[span.first] = span
         self.changed_parts.add(part)
         self.count += span.count
         heapq.heappush(self._timers, (span.earliest, span.first))
 
-    def remove(self, span: Span) -> None:
-        """Remove a span with its jobs."""
+    def remove(self, span: DelayedJobSpan) -> None:
         part = _part_of(span.first)
         del self.parts[part][span.first]
         if not self.parts[part]:
@@ -93,17 +91,18 @@ class Spans:
             self._growing = None
 
     def offer(self, offset: int, due: int, wall: int, *, wanted: bool) -> bool:
-        """Take a newly read job if that is `wanted` and it is not due soon. Returns whether it was taken.
+        """Add a newly read job to a span if `wanted` and it is not due soon. Returns whether it was added.
 
-        Every job with a delay has to be offered, in the order of the offsets.
+        Every delayed job must be offered, in offset order.
         """
         span = self._growing
         if not wanted or due <= wall + LEAD_TIME:
-            if span is not None and due > span.after:  # a later read would take it for a job of the span
+            # A later read would mistake this job for one of the span's.
+            if span is not None and due > span.after:
                 self._growing = None
             return False
         if span is None or due <= span.after or offset // BLOCK_OFFSETS != span.first // BLOCK_OFFSETS:
-            self._growing = Span(offset, offset + 1, 1, wall + LEAD_TIME, due, due)
+            self._growing = DelayedJobSpan(offset, offset + 1, 1, wall + LEAD_TIME, due, due)
             self.add(self._growing)
             return True
         if due < span.earliest:
@@ -115,8 +114,8 @@ class Spans:
         self.changed_parts.add(_part_of(offset))
         return True
 
-    def next_due(self, wall: int) -> Span | None:
-        """Return a span that has to be read now."""
+    def next_due(self, wall: int) -> DelayedJobSpan | None:
+        """Return a span with jobs that are about to be due, if any."""
         while self._timers:
             earliest, first = self._timers[0]
             span = self.starting_at(first)
@@ -126,15 +125,15 @@ class Spans:
         return None
 
     def take(
-        self, span: Span, following: int, dues: Mapping[int, int | str], until: int
+        self, span: DelayedJobSpan, following: int, dues: Mapping[int, int | str], until: int
     ) -> tuple[dict[int, int], int]:
-        """Take the jobs out of a span that are due up to a time, and a few later ones.
+        """Remove the jobs that are due by `until`, and a few later ones, from a span.
 
         Arguments:
             following: the offset up to which the span was read. The rest becomes a span of its own.
             dues: the result of `delays.due_time` for the messages that were read.
 
-        Returns these jobs with their times, and the number of jobs whose messages are gone.
+        Returns the removed jobs with their due times, and the number of jobs whose messages are gone.
         """
         stop = min(following, span.end)
         found = {
@@ -152,7 +151,7 @@ class Spans:
             return found, missing
         after = later[READ_AHEAD] - 1
         kept = [offset for offset, due in found.items() if due > after]
-        self.add(Span(min(kept), max(kept) + 1, len(kept), after, after + 1, later[-1]))
+        self.add(DelayedJobSpan(min(kept), max(kept) + 1, len(kept), after, after + 1, later[-1]))
         return {offset: due for offset, due in found.items() if due <= after}, missing
 
 

@@ -1,6 +1,6 @@
 """The state of a queue in one partition: its position, jobs, workers and counters.
 
-`core.py` changes it, and `stored.py` encodes it.
+`leases.py` and `core.py` change it, and `stored.py` encodes it.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from typing import NamedTuple
 
 from liftbridge.core.queues.delays import LongestDelays
 from liftbridge.core.queues.jobs import OpenJobs
-from liftbridge.core.queues.spans import Spans
+from liftbridge.core.queues.spans import DelayedJobSpans
 
 MILLISECOND = 1_000_000
 MAX_RESERVE_MS = 3000
 
 
 class Time(NamedTuple):
-    """A moment, in ns. Leases use `steady`, which never jumps. Delays use `wall`, the time since 1970."""
+    """A reading of the monotonic clock (`steady`, for leases) and Unix time (`wall`), in ns."""
 
     steady: int
     wall: int
@@ -25,7 +25,7 @@ class Time(NamedTuple):
 
 @dataclass
 class Settings:
-    """What the workers of a queue have chosen; see `Open` in proto/queue.proto."""
+    """The retry settings that the workers of a queue have chosen; see `Open` in proto/queue.proto."""
 
     max_deliver: int = 5
     retry_delay_ms: int = 1000
@@ -33,7 +33,7 @@ class Settings:
 
 
 @dataclass
-class Counts:
+class QueueCounters:
     """The counters of `QueuePartition` in proto/queue.proto."""
 
     done: int = 0
@@ -47,16 +47,16 @@ class Counts:
 
 
 @dataclass
-class Letters:
-    """Where the dead letters of a queue are.
+class DeadLetterRange:
+    """The location of a queue's dead letters in the dead-letter stream.
 
     Attributes:
-        stream_id: the UUID of their stream. Empty before the first.
-        first, until: the letters of the jobs that are dead now are between these offsets.
-        settled: the letters between them whose jobs were retried or dropped one by one.
-        recent: the jobs that died last. A late `done` for one of them must not be confirmed.
-        unknown_below: other jobs below this offset may have died, too.
-        origin: in a restored or mirrored queue, the UUID of the stream that its letters name.
+        stream_id: the UUID of that stream. Empty before the first dead letter.
+        first, until: the offset range that contains the dead letters of all currently dead jobs.
+        settled: the dead letters in that range whose jobs were retried or dropped individually.
+        recent: the most recently dead jobs. A late `done` for one of them must not be confirmed.
+        unknown_below: jobs below this offset may be dead without being in `recent`.
+        origin: in a restored or mirrored queue, the UUID of the original stream, which its dead letters name.
     """
 
     stream_id: bytes = b""
@@ -69,18 +69,19 @@ class Letters:
 
 
 @dataclass(eq=False, slots=True)
-class Worker:
-    """A worker, which may outlive its calls.
+class WorkerState:
+    """The leader's record of a worker, which may outlive the worker's calls.
 
     Attributes:
-        heard: the steady time of its last sign of life. Its lease counts from there.
-        asked: the same for requests in a call. Its reserve counts from there.
-        active: whether it may start jobs of a reserve, of this leader or an earlier one.
-        inherited: whether it may have a reserve of an earlier leader.
-        known_from: the number of the write that stores that it is active.
-        flagged: jobs that it got with `deliveries`. A worker reports their start at once; that of other jobs
-            may wait a moment, if they are very short.
-        lost_reserve: whether it fell silent with such other jobs in its reserve. It may have started one.
+        heard: the monotonic time of its last sign of life, from which its lease is measured.
+        asked: the monotonic time of its last request on a call, from which its reserve is measured.
+        active: whether it may start reserved jobs, from this leader or an earlier one.
+        inherited: whether it may still hold a reserve from an earlier leader.
+        known_from: the number of the write that records it as active.
+        flagged: jobs that were sent with `deliveries`. The worker reports their start at once, whereas it may
+            briefly delay that report for other jobs, in case they finish quickly.
+        lost_reserve: whether it went silent with unflagged jobs in its reserve, and may have started one.
+        reserve: the jobs that it has received but not started.
     """
 
     id: str
@@ -98,35 +99,35 @@ class Worker:
 
     @property
     def reserve_ms(self) -> int:
-        """How long after a request it may start jobs of its reserve. The leader waits a third longer."""
+        """How long after a request the worker may start reserved jobs. The leader waits a third longer."""
         return min(MAX_RESERVE_MS, self.lease_ms * 3 // 4)
 
     @property
     def held(self) -> int:
-        """How many jobs it has."""
+        """The number of jobs that the worker holds."""
         return len(self.reserve) + len(self.started)
 
     @property
     def room(self) -> int:
-        """How many more jobs it asks for and would read."""
+        """The number of additional jobs that the worker can take now."""
         return 0 if self.call is None or self.call.blocked else max(0, self.call.credit - self.held)
 
     def is_known(self, written: int) -> bool:
-        """Whether the state says that it is active, after the write `written`. Only then may it get jobs."""
+        """Return whether the worker is stored as active as of write `written`. Only then may it get jobs."""
         return self.active and self.known_from <= written
 
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """A call of a worker. The fields of the same names in proto/queue.proto explain the others.
+    """One `Work` call of a worker. The fields not listed here are described in proto/queue.proto.
 
     Attributes:
-        lost: what the next response has to report.
-        blocked: whether the worker does not read its responses now.
-        ended: why the queue has ended the call. Empty if it has not.
+        lost: the jobs that the next response has to report as lost.
+        blocked: whether the worker is currently not reading its responses.
+        ended: why the queue has ended the call. Empty while it is open.
     """
 
-    worker: Worker
+    worker: WorkerState
     credit: int = 0
     received: int = 0
     confirmed: int = 0
@@ -137,15 +138,16 @@ class Call:
 
 @dataclass
 class QueueState:
-    """All that is stored of a queue.
+    """The persistent state of a queue in one partition.
 
     Attributes:
-        next: the first offset that was not read.
-        copied_end: in a restored or mirrored queue, the offset from which the copy lacks what was read.
+        next: the first offset that has not been read.
+        copied_end: in a restored or mirrored queue, the first offset that the original had read but the copy
+            did not receive.
         absent: how many offsets from `next` on had no message when the queue was created.
         ahead: offsets from `next` on that an earlier leader has delivered. They are open or finished.
-        log_epoch: no message that was read has a later leader epoch.
-        lost_at: when retention last removed one of its jobs, in ns since the epoch.
+        log_epoch: an upper bound on the leader epochs of the messages that were read.
+        lost_at: when retention last removed one of the queue's jobs, in ns since the epoch.
     """
 
     next: int = 0
@@ -156,9 +158,9 @@ class QueueState:
     lost_at: int = 0
     ahead: set[int] = field(default_factory=set)
     jobs: OpenJobs = field(default_factory=OpenJobs)
-    spans: Spans = field(default_factory=Spans)
+    spans: DelayedJobSpans = field(default_factory=DelayedJobSpans)
     longest_delays: LongestDelays = field(default_factory=LongestDelays)
-    workers: dict[str, Worker] = field(default_factory=dict)
+    workers: dict[str, WorkerState] = field(default_factory=dict)
     settings: Settings = field(default_factory=Settings)
-    counts: Counts = field(default_factory=Counts)
-    letters: Letters = field(default_factory=Letters)
+    counts: QueueCounters = field(default_factory=QueueCounters)
+    letters: DeadLetterRange = field(default_factory=DeadLetterRange)

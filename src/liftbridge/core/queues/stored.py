@@ -1,8 +1,8 @@
 """Encodes the state of a queue as parts (proto/queue_state.proto), and decodes it.
 
-The head is in every write. It has ranges of offsets, so its size follows the gaps between the open jobs and
-not their number. Reserves are not stored: a new leader waits until they are void. No part has anything of the
-content of a job, so erasing its message leaves nothing here.
+Every write includes the head. It stores offsets as ranges, so its size depends on the gaps between open jobs
+rather than on their number. Reserves are not stored: a new leader waits for them to expire. No part contains
+any content of a job, so erasing a message leaves no trace here.
 """
 
 from __future__ import annotations
@@ -14,19 +14,27 @@ from itertools import chain
 
 from liftbridge.core.queues.delays import LongestDelays
 from liftbridge.core.queues.jobs import DEFERRING_RELEASES, OpenJobs
-from liftbridge.core.queues.spans import Span
-from liftbridge.core.queues.state import Counts, Letters, QueueState, Settings, Time, Worker
+from liftbridge.core.queues.spans import DelayedJobSpan
+from liftbridge.core.queues.state import (
+    DeadLetterRange,
+    QueueCounters,
+    QueueState,
+    Settings,
+    Time,
+    WorkerState,
+)
 from liftbridge.proto import queue_state_pb2 as pb
 
 HEAD, WORKERS, DEAD, PAGE, SPAN = "head", "workers", "dead", "page", "span"
-# The feature level that spans, a pause and settled letters need, because earlier servers would ignore them.
+# The feature level required for spans, paused queues and settled dead letters, which earlier servers
+# would ignore.
 FORMAT_LEVEL = 5
-# Stored in place of the reason of a dying job.
+# Stored instead of a job's failure reason, which may quote the job.
 UNKNOWN_REASON = "the reason is unknown: the leader changed before the dead letter was stored"
 
 
 def ranges_of(offsets: Iterable[int]) -> list[int]:
-    """Return offsets as pairs: the distance from the end of the previous range, and the length."""
+    """Encode offsets as a flat list of pairs: the gap after the previous range, and the range's length."""
     rising = sorted(offsets)
     pairs: list[int] = []
     index = end = 0
@@ -34,7 +42,7 @@ def ranges_of(offsets: Iterable[int]) -> list[int]:
     while index < count:
         first, stop = rising[index], index + 1
         if stop < count and rising[stop] == first + 1:
-            # Within a range, an offset and its index have the same difference.
+            # Within a range, the difference between an offset and its index is constant.
             stop = bisect_right(range(count), first - index, stop, key=lambda at: rising[at] - at)
         pairs += (first - end, stop - index)
         index, end = stop, first + stop - index
@@ -42,7 +50,7 @@ def ranges_of(offsets: Iterable[int]) -> list[int]:
 
 
 def offsets_of(pairs: Sequence[int]) -> set[int]:
-    """Reverse `ranges_of`."""
+    """Decode the result of `ranges_of`."""
     offsets: set[int] = set()
     end = 0
     for distance, length in zip(pairs[::2], pairs[1::2], strict=True):
@@ -52,7 +60,7 @@ def offsets_of(pairs: Sequence[int]) -> set[int]:
 
 
 def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
-    """Return the head, the changed pages, and the other parts that are asked for. An empty part is gone."""
+    """Encode the head, changed pages and spans, and requested parts. Empty values delete parts."""
     jobs, letters = state.jobs, state.letters
     head = pb.Head(
         next=state.next,
@@ -112,9 +120,9 @@ def _page(jobs: OpenJobs, offsets: list[int]) -> bytes:
 
 
 def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueState:
-    """Return the state in stored parts. Raises DecodeError.
+    """Decode a queue's state from its stored parts. Raises DecodeError.
 
-    The leases of its workers begin `now`. An earlier leader may still answer them for `overlap` ns.
+    Worker leases start at `now`. An earlier leader may still respond to the workers for `overlap` ns.
     """
     head = pb.Head.FromString(parts[HEAD])
     recent = pb.RecentlyDead.FromString(parts.get(DEAD, b""))
@@ -128,8 +136,8 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
         longest_delays=LongestDelays(zip(head.longest_delays[::2], head.longest_delays[1::2], strict=True)),
         ahead=offsets_of(head.ahead),
         settings=Settings(*(getattr(head, each.name) for each in fields(Settings))),
-        counts=Counts(*(getattr(head, each.name) for each in fields(Counts))),
-        letters=Letters(
+        counts=QueueCounters(*(getattr(head, each.name) for each in fields(QueueCounters))),
+        letters=DeadLetterRange(
             head.dead_stream_id,
             head.dead_from,
             head.dead_until,
@@ -141,7 +149,7 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
     )
     stored = pb.Workers.FromString(parts.get(WORKERS, b""))
     for name, lease_ms, active in zip(stored.ids, stored.lease_ms, stored.active, strict=True):
-        state.workers[name] = Worker(
+        state.workers[name] = WorkerState(
             name, lease_ms, now.steady, now.steady + overlap, active=active, inherited=active
         )
     started: set[int] = set()
@@ -155,7 +163,9 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
             _add_page(jobs, pb.Page.FromString(part), started, now)
         elif name.startswith(SPAN):
             for span in pb.Spans.FromString(part).spans:
-                state.spans.add(Span(*(getattr(span, each.name) for each in fields(Span))))
+                state.spans.add(
+                    DelayedJobSpan(*(getattr(span, each.name) for each in fields(DelayedJobSpan)))
+                )
     due = (jobs.plain | jobs.tracked.keys()) - started - jobs.delayed - jobs.dying.keys()
     back = [offset for offset in due - jobs.plain if jobs.tracked[offset].releases >= DEFERRING_RELEASES]
     jobs.deferred = dict.fromkeys(sorted(back), state.next)

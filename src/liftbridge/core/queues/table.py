@@ -1,15 +1,15 @@
 """The stored state of the queues in one partition of `__cursors`, and the rules for changing it.
 
-The leader of that partition decides each request, and appends the resulting records in the same step. It
-answers when they are committed. So the order of the log is the order of the decisions.
+The leader of that partition decides each request and appends the resulting records in one step, and responds
+when they are committed. The order of the log is therefore the order of the decisions.
 
-A leader of a stream's partition opens a queue with its leader epoch and a random run. From then on, only
-this run can write. An earlier leader can therefore confirm nothing that the new one has not loaded.
+The leader of a stream's partition opens a queue with a fence: its leader epoch and a random run id. From then
+on only that run can write, so an earlier leader cannot confirm anything that the new one has not loaded.
 
 Invariants:
-- The epoch of a queue never goes back. Epochs are indexes of the metadata log, so this also holds for a
-  later stream of the same name.
-- A write is applied once and after the one before it, however often it arrives.
+- The epoch of a queue never decreases. Epochs are indexes in the metadata log, so this holds even for a later
+  stream with the same name.
+- Writes are applied exactly once and in order, however often they arrive.
 - A copy (`transfer.py`) never replaces the state of a queue that a leader has loaded.
 """
 
@@ -30,14 +30,14 @@ Answer = pb.StoreAnswer
 
 
 class QueueTable:
-    """See the module."""
+    """The in-memory table of all queue state that is stored in one partition of `__cursors`."""
 
     def __init__(self) -> None:
         # The parts by stream, partition and group.
         self._streams: dict[str, dict[int, dict[str, dict[str, bytes]]]] = {}
 
     def apply(self, records: Iterable[Record]) -> None:
-        """Note records that are in the log."""
+        """Update the table with records that have been appended to the log."""
         for key, value in records:
             stream, partition, group, part = split_key(key)
             partitions = self._streams.setdefault(stream, {})
@@ -70,7 +70,7 @@ class QueueTable:
         return [(_key(name, part), b"") for part in self._parts(name)]
 
     def decide(self, request: Request) -> tuple[Answer, list[Record]]:
-        """Return the answer to a request other than LIST, and the records to append and `apply` first."""
+        """Decide any request but LIST. Returns the response, and the records to append before it."""
         asked = request.fence
         parts = self._parts(asked.name)
         fence = pb.Fence.FromString(parts.get(FENCE, b""))
@@ -138,7 +138,7 @@ class QueueTable:
 
 
 def split_key(key: bytes) -> tuple[str, int, str, str]:
-    """Return the stream, the partition, the group and the part that the key of a record names."""
+    """Split the key of a record into stream, partition, group and part name."""
     _, stream, partition, rest = key.decode().split(",", 3)
     group, _, part = rest.rpartition(",")
     return stream, int(partition), group, part

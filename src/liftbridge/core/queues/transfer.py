@@ -1,9 +1,10 @@
-"""Carries the stored state of a queue to a copy of its stream, for restores and mirrors.
+"""Transfers the stored state of a queue to a copy of its stream, for restores and mirrors.
 
-The parts are copied as they are, except for what refers to the original cluster: its workers, its leader
-epochs and the UUIDs of its streams. Jobs that were in progress are open again, with their earlier failures.
+The parts are copied unchanged, except for references to the original cluster: workers, leader epochs and
+stream UUIDs. Jobs that were in progress become ready again, and keep their failure counts.
 
-Invariant: a copied queue never counts an offset as read that its partition did not get from the original.
+Invariant: a copied queue never treats an offset as read unless its partition received that offset
+from the original.
 
 Tests: tests/cli/test_cli_backup_state.py.
 """
@@ -17,22 +18,22 @@ from liftbridge.core.queues.table import FENCE, Request
 from liftbridge.proto import backup_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 
-# The log of a copy has epochs of its own, and none of them means that it has lost messages.
+# The log of a copy has its own leader epochs, none of which indicates lost messages.
 _ANY_EPOCH = 2**64 - 1
 
 
 def read_request(name: pb.Name, stream_id: bytes) -> Request:
-    """Return the request for the parts of a queue. It does not disturb a running queue."""
+    """Build the request that reads the stored parts of a queue without disturbing it."""
     return Request(kind=Request.READ, fence=pb.Fence(name=name, stream_id=stream_id))
 
 
 def is_copy(parts: Mapping[str, bytes]) -> bool:
-    """Whether these are the parts of a copied queue that no leader has loaded."""
+    """Return whether the parts belong to a copied queue that no leader has loaded yet."""
     return FENCE in parts and not pb.Fence.FromString(parts[FENCE]).run
 
 
 def exported(parts: Mapping[str, bytes], dead_stream_id: bytes) -> backup_pb2.Queue | None:
-    """Return the stored parts of a queue for a copy. None if it has stored nothing yet.
+    """Convert the stored parts of a queue for export. Returns None if the queue has stored nothing yet.
 
     `dead_stream_id` is the UUID of the current dead-letter stream, or empty if there is none.
     """
@@ -56,7 +57,7 @@ def exported(parts: Mapping[str, bytes], dead_stream_id: bytes) -> backup_pb2.Qu
 
 
 def limit(queue: backup_pb2.Queue, end: int) -> None:
-    """Make a queue forget the offsets from `end` on, when it is loaded."""
+    """Mark an exported queue so that, when it is loaded, it treats the offsets from `end` on as unread."""
     if queue.reach > end:
         head = pb.Head.FromString(queue.parts[HEAD])
         head.copied_end = queue.reach = end
@@ -64,7 +65,7 @@ def limit(queue: backup_pb2.Queue, end: int) -> None:
 
 
 def copy_request(fence: pb.Fence, queue: backup_pb2.Queue, dead_stream_id: bytes) -> Request:
-    """Return the request that stores an exported queue. One without parts removes the queue."""
+    """Build the request that stores an exported queue. A queue without parts is removed instead."""
     kind = Request.COPY_MORE if queue.continues else Request.COPY
     request = Request(kind=kind, fence=fence, parts=queue.parts)
     request.fence.partitions = queue.partitions

@@ -1,16 +1,17 @@
-"""Keeps everything of a mirror up to date except its messages: settings, consumer state and erasures.
+"""Keeps everything but the messages of a mirror up to date: settings, consumer state and erasures.
 
-The leader of partition 0 polls the source for the same export that a backup reads (`liftbridge.backup`), and
-imports what has changed. It also creates the mirror of the dead-letter stream, once the source has one.
+The leader of partition 0 polls the source for the same export that a backup reads (`broker/stream_state`),
+and imports what has changed. It also creates the mirror of the dead-letter stream once the source has one.
 
-The time of the consumer state changes with each poll, so it is kept in memory. The metadata gets it when the
-source stops answering, and otherwise now and then. After a crash, the stored time is too early and never too
-late.
+The time up to which consumer state has been copied advances with each poll, so it is kept in memory. It is
+stored in the metadata when the source stops responding, and otherwise only occasionally. After a crash, the
+stored time may be too early but never too late.
 
 Invariants:
-- Imported state is limited to what the mirror has committed, so a promoted consumer skips no message.
-- A queue is imported only when the mirror has the dead letters that it refers to.
-- Everything that consumers had confirmed in the source by `MirrorProgress.state_ns` is imported.
+- Imported state is limited to what the mirror has committed, so a consumer skips no message
+  after a promotion.
+- A queue is imported only when the mirror has the dead letters to which it refers.
+- Everything that consumers had confirmed in the source by `MirrorProgress.state_ns` has been imported.
 
 Tests: tests/system/server/test_server_mirror_state.py, tests/system/clustering/test_mirrored_clusters.py.
 """
@@ -27,14 +28,14 @@ import trio
 
 from liftbridge import client as lc
 from liftbridge.broker.config.partition_settings import in_effect
-from liftbridge.broker.internal_streams.cursors import SWITCH_ON
+from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.mirrors.creation import Creation
-from liftbridge.broker.mirrors.ends import End, Ends
-from liftbridge.broker.mirrors.faults import MirrorError
+from liftbridge.broker.mirrors.creation import MirrorCreator
+from liftbridge.broker.mirrors.end_offsets import EndOffsetQuery, PartitionEnd
+from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.missed_erasures import absent_ranges
-from liftbridge.broker.mirrors.sources import Sources, SourceStream
-from liftbridge.broker.mirrors.target import EndedError, Target
+from liftbridge.broker.mirrors.sources import SourceRegistry, SourceStream
+from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter
 from liftbridge.broker.partition_health import Cause, Problem, Source
 from liftbridge.broker.stream_state import state
 from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
@@ -51,58 +52,59 @@ from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.metadata_errors import MetadataError
 
 POLL_INTERVAL = 2.0
-# With many mirrors, each polls less often, so that a server makes at most so many polls per second.
+# The limit on polls per second for a whole server. With many mirrors, each one polls less often.
 MAX_POLL_RATE = 20
-# How long a poll waits for the mirror of the dead letters, and how often it checks.
+# How long a poll waits for the dead-letter mirror to catch up, and how often it checks.
 LETTERS_TIMEOUT, LETTERS_POLL_INTERVAL = 5.0, 0.05
-# Polls that have failed for so long are a problem. An election on either side is none.
+# Failing polls are reported as a problem only after this long, so that an election on either side is not.
 PROBLEM_DELAY = 10.0
-# How often the time of the state is stored while the state changes, and while it does not.
+# How often the time of the copied state is stored in the metadata: while the state changes, and while it
+# is idle.
 STORE_INTERVAL, IDLE_STORE_INTERVAL = 30.0, 600.0
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
-class LastingError(MirrorError):
-    """Polls will fail until an operator changes something."""
+class PermanentMirrorError(MirrorError):
+    """A failure to copy a mirror's state that will persist until an operator intervenes."""
 
 
 @dataclass
-class Services:
-    """What the followers of a server share.
+class StateCopierDependencies:
+    """The components that all state copiers of a server share.
 
     Attributes:
-        count: returns how many followers there are.
-        stores: None until the server has its cursors.
+        count: returns the number of running state copiers.
+        stores: None until the server's cursors are available.
     """
 
     controller: Controller
-    sources: Sources
-    creation: Creation
-    ends: Ends
+    sources: SourceRegistry
+    creation: MirrorCreator
+    ends: EndOffsetQuery
     count: Callable[[], int]
     stores: StateStores | None = None
 
 
-class Follower:
-    """Follows the source during one leadership of partition 0.
+class MirrorStateCopier:
+    """The task that copies a mirror's settings and consumer state during one leadership of partition 0.
 
-    Attributes:
-        failure: why the last poll has failed. None if it has not.
+    `failure` is the error of the last poll, or None if it succeeded.
     """
 
-    def __init__(self, target: Target, services: Services) -> None:
+    def __init__(self, target: MirrorWriter, services: StateCopierDependencies) -> None:
         self.failure: MirrorError | None = None
         self._target, self._services = target, services
         self._controller = services.controller
         self._polling = trio.Lock()
-        self._imported: dict[ItemKey, State] | None = None  # None if the mirror's state has to be read
+        # None means that the mirror's own state must be read first
+        self._imported: dict[ItemKey, State] | None = None
         self._failing_since = math.inf
         self._store_at = trio.current_time() + IDLE_STORE_INTERVAL
 
     async def run(self) -> None:
         """Poll until the leadership ends, or the mirror stops."""
-        with suppress(EndedError):
+        with suppress(CopyingStoppedError):
             while True:
                 began = trio.current_time()
                 await self.poll()
@@ -111,7 +113,7 @@ class Follower:
                 await trio.sleep(max(POLL_INTERVAL, busy, self._services.count() / MAX_POLL_RATE))
 
     async def poll(self) -> None:
-        """Copy the current state of the source, and set `failure`. Raises EndedError."""
+        """Copy the current state of the source, and set `failure`. Raises CopyingStoppedError."""
         async with self._polling:
             stores = self._services.stores
             if stores is None or not self._controller.state.in_effect(FOLLOWING_LEVEL):
@@ -134,7 +136,7 @@ class Follower:
         self.failure, now = error, trio.current_time()
         self._failing_since = min(self._failing_since, now)
         if error.problem.cause is Cause.MIRROR_REFUSED:
-            self.failure = error = _lasting(error.problem.reason, error.problem.advice)
+            self.failure = error = _permanent(error.problem.reason, error.problem.advice)
         # The copier reports a source that is unreachable or gone.
         is_own = error.problem.cause is Cause.MIRROR_STATE_STALE
         self._report(error.problem if is_own and now >= self._failing_since + PROBLEM_DELAY else None)
@@ -158,7 +160,7 @@ class Follower:
     async def _copy(self, source: SourceStream, stores: StateStores) -> None:
         exported = await source.export()
         followed = self._followed(exported)
-        # Each step is tried, so that dead letters or cursors that cannot be read hold up no erasure.
+        # Attempt every step, so that unreadable dead letters or cursors do not hold up erasures.
         failures = list[MirrorError]()
         letters_end = max((item.queue.letters_end for item in exported.items), default=0)
         try:
@@ -185,12 +187,13 @@ class Follower:
         self._check_limits(exported)
 
     def _followed(self, exported: ExportedStream) -> Followed:
-        """Return what the metadata is to know of the source, apart from the results of this poll."""
+        """Return the metadata record about the source, without the results of the current poll."""
         stream, description = self._stream(), exported.description
         subjects, followed = subjects_of(description), self._target.mirror().followed
         if followed is None:
-            # An older version has created the mirror. Where it differs, either side may have been edited, or
-            # the operator relies on the defaults here. A shorter retention would delete messages unasked.
+            # An older version created this mirror. Treat settings that differ from the source as the mirror's
+            # own: either side may have been edited, or the operator may rely on the local defaults, and
+            # adopting a shorter retention would delete messages.
             theirs = self._services.creation.carried(description, StreamSettings()).given()
             wanted = settings_in_effect(description).given() | theirs
             ours = in_effect(stream, self._target.partition.settings).given()
@@ -204,23 +207,28 @@ class Follower:
         advice = f"see `liftbridge stream info {dead.name}`; the login needs Subscribe on that stream too"
         reason = f"its queues refer to dead letters that mirror {dead.name} does not have yet"
         with trio.move_on_after(LETTERS_TIMEOUT):
-            while (found := (await self._services.ends.of(dead)).get(0, End())).committed < end:
+            while (found := (await self._services.ends.of(dead)).get(0, PartitionEnd())).committed < end:
                 if found.refused:
-                    raise _lasting(reason, advice)
+                    raise _permanent(reason, advice)
                 await trio.sleep(LETTERS_POLL_INTERVAL)
             return
         raise _stale(reason, advice)
 
     async def _import(
-        self, stores: StateStores, exported: ExportedStream, ends: Mapping[int, End], *, with_letters: bool
+        self,
+        stores: StateStores,
+        exported: ExportedStream,
+        ends: Mapping[int, PartitionEnd],
+        *,
+        with_letters: bool,
     ) -> tuple[int, bool]:
-        """Import what has changed. Returns the time of the state, and whether no partition was left out."""
+        """Import changed state. Returns the state's time, and whether no partition was skipped."""
         stream, mirror = self._stream(), self._target.mirror()
         known = {n: end.committed for n, end in ends.items() if not mirror.check_of(n).divergence}
         partitions = range(definition_of(exported.description).partitions)
         has_cursors = CURSORS_STREAM in self._controller.state.streams
         before = self._imported if self._imported is not None else await _own_state(stores, stream)
-        # What an incomplete export lacks was not deleted.
+        # Items that are missing from an incomplete export must not be treated as deleted.
         wanted = dict(before) if exported.problem else {}
         state_ns, complete = exported.description.state_time, True
         for key, item in state.by_key(exported.items).items():
@@ -235,10 +243,11 @@ class Follower:
                 continue
             (wanted[key],) = state.limited([item], known)
             if wanted[key] != item and kind.of_consumers:
-                # Work on the missing messages was confirmed after the mirror was last complete.
+                # The source's consumers are ahead of the mirror, so the state is current only to the time
+                # when the mirror last had all messages.
                 state_ns = min(state_ns, ends[item.partition].complete_ns)
         if changed := state.changes(before, wanted):
-            self._imported = None  # if the import fails, it is unknown how far it came
+            self._imported = None  # a failed import may be partly applied
             await state.import_state(stores, stream, changed)
             self._store_at = min(self._store_at, trio.current_time() + STORE_INTERVAL)
         self._imported = wanted
@@ -249,10 +258,10 @@ class Follower:
         source: SourceStream,
         stores: StateStores,
         exported: ExportedStream,
-        ends: Mapping[int, End],
+        ends: Mapping[int, PartitionEnd],
         followed: Followed,
     ) -> tuple[int, ...]:
-        """Erase what the source has erased and forgotten. Returns the new `Followed.erasures`."""
+        """Apply erasures that the source no longer lists, and return the new `Followed.erasures`."""
         applied = dict(enumerate(followed.erasures))
         for item in exported.items:
             number, erasures = item.partition, item.erasures
@@ -283,7 +292,7 @@ class Follower:
         await stores.erase(self._stream(), number, offsets, only_stored=True)
 
     async def _record(self, settings: StreamSettings, followed: Followed) -> None:
-        """Give the metadata these settings and `followed`, unless it has them. Adds the time if it is due."""
+        """Store the settings and `followed` in the metadata if they have changed or the state time is due."""
         stream, before, state_ns = (
             self._stream(),
             self._target.mirror().followed,
@@ -302,20 +311,20 @@ class Follower:
             self._store_at = trio.current_time() + IDLE_STORE_INTERVAL
 
     def _check_limits(self, exported: ExportedStream) -> None:
-        """Raise what this mirror cannot copy at all."""
+        """Raise PermanentMirrorError if this mirror can never copy some aspect of its source."""
         stream, followed = self._stream(), self._target.mirror().followed
         if CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
-            raise _lasting("this cluster has no cursors to store it in", SWITCH_ON)
+            raise _permanent("this cluster has no cursors to store it in", ENABLE_CURSORS_ADVICE)
         is_plain = not self._target.partition.settings.log.encryption
         is_chosen = followed is not None and "encryption" in followed.own
         if settings_in_effect(exported.description).encryption and is_plain and not is_chosen:
             reason = f"the source is encrypted, and mirror {stream.name} is stored as plain text"
             advice = "delete the mirror and create it again, with --no-encryption if that is wanted"
-            raise LastingError(Cause.MIRROR_STATE_STALE, reason, advice)
+            raise PermanentMirrorError(Cause.MIRROR_STATE_STALE, reason, advice)
 
 
 async def _own_state(stores: StateStores, stream: Stream) -> dict[ItemKey, State]:
-    """Return the state that the mirror has now."""
+    """Read the mirror's current state from this cluster."""
     items, after = list[State](), b""
     while True:
         page = await state.read_page(stores, stream, after)
@@ -330,5 +339,7 @@ def _stale(reason: str, advice: str = "") -> MirrorError:
     return MirrorError(Cause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice)
 
 
-def _lasting(reason: str, advice: str) -> LastingError:
-    return LastingError(Cause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice)
+def _permanent(reason: str, advice: str) -> PermanentMirrorError:
+    return PermanentMirrorError(
+        Cause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
+    )

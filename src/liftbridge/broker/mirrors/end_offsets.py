@@ -1,4 +1,4 @@
-"""Asks the leaders of a mirror's partitions where they end, and answers such requests.
+"""Queries the leaders of a mirror's partitions for their end offsets and copying progress.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
@@ -25,24 +25,27 @@ from liftbridge.proto import internal_pb2
 ENDS = "mirrors.ends"
 REQUEST_TIMEOUT = 2.0
 
-End: TypeAlias = internal_pb2.MirrorEnds.End
+PartitionEnd: TypeAlias = internal_pb2.MirrorEnds.End
 
 
-class Ends:
-    """The ends of mirrors. `is_copied` says whether a copier of a partition still runs on this server."""
+class EndOffsetQuery:
+    """Both sides of the request for the end offsets of a mirror's partitions.
+
+    `is_copied` returns whether a partition's copier is still running on this server.
+    """
 
     def __init__(self, parts: Parts, is_copied: Callable[[PartitionKey], bool]) -> None:
         self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_any
         self._streams, self._is_copied = parts[Partitions].streams, is_copied
         parts[Metadata].cluster.answers[ENDS] = self._answer
 
-    async def of(self, stream: Stream) -> dict[int, End]:
-        """Return what the leaders answer now. Paused partitions and those without an answer are left out."""
+    async def of(self, stream: Stream) -> dict[int, PartitionEnd]:
+        """Return the end offsets by partition, omitting paused partitions and leaders that do not respond."""
         led: defaultdict[str, list[int]] = defaultdict(list)
         for model in stream.partitions:
             if model.leader:
                 led[model.leader].append(model.id)
-        ends: dict[int, End] = {}
+        ends: dict[int, PartitionEnd] = {}
 
         async def ask(leader: str) -> None:
             question = internal_pb2.AwaitPartitions(
@@ -62,7 +65,7 @@ class Ends:
         return ends
 
     async def _answer(self, payload: bytes) -> bytes:
-        """Partitions that cannot tell yet are left out. Raises OperationError for an invalid request."""
+        """Report the locally led partitions that are ready. Raises OperationError for an invalid request."""
         question = decode_message(internal_pb2.AwaitPartitions, payload, "a question about a mirror")
         await self._controller.consensus.wait_applied(question.applied)
         stream_id, answer = decode_stream_id(question.stream_id), internal_pb2.MirrorEnds()

@@ -1,7 +1,7 @@
-"""Why a mirror does not copy: turns errors into problems with a cause and advice.
+"""Converts errors into problems, each with a cause and advice, that explain why a mirror is not copying.
 
-Invariant: the problem of a mirror says that its partition stores and can be read. Another leader would not
-help, and readers of the copy need it most when the source is gone.
+Invariant: the problem of a mirror always marks its partition as able to store and be read. A different leader
+would not help, and readers need the copy most when the source is gone.
 
 Tests: tests/system/server/test_server_mirrors.py.
 """
@@ -21,11 +21,11 @@ from liftbridge.client.errors import (
     UnauthenticatedError,
 )
 
-START_ANEW = "promote the mirror to keep its messages, or delete it and create it again"
+RECREATE_ADVICE = "promote the mirror to keep its messages, or delete it and create it again"
 
 
 class MirrorError(Exception):
-    """A reason why a mirror does not copy."""
+    """A failure that keeps a mirror from copying, with the `problem` to report for it."""
 
     def __init__(self, cause: Cause, reason: str, advice: str = "") -> None:
         self.problem = Problem(cause, reason, advice, stores=True)
@@ -33,10 +33,12 @@ class MirrorError(Exception):
 
 
 def source_error(source: str, stream: str, error: LiftbridgeError) -> MirrorError:
-    """Explain the error of a call to a source."""
+    """Convert the error of a call to a source into a MirrorError with advice."""
     text = (error.message or error.code.name) if isinstance(error, RpcError) else str(error)
     if isinstance(error, NotFoundError):
-        return MirrorError(Cause.MIRROR_SOURCE_GONE, f"source {source} has no stream {stream!r}", START_ANEW)
+        return MirrorError(
+            Cause.MIRROR_SOURCE_GONE, f"source {source} has no stream {stream!r}", RECREATE_ADVICE
+        )
     if isinstance(error, PermissionDeniedError):
         advice = "allow its login FetchMetadata, Subscribe and ExportStream there"
         return MirrorError(Cause.MIRROR_REFUSED, f"source {source} refuses this server: {text}", advice)

@@ -1,0 +1,397 @@
+"""Tracks which worker holds which job of a queue in one partition, and applies the workers' results.
+
+A worker holds the jobs that it has started, under a lease, and a reserve of jobs that it has received but not
+started. Jobs are delivered before anything is stored about them, so a new leader does not know the reserves
+that its predecessor handed out. It delivers nothing until each worker has reported its jobs in a new call, or
+its reserve has expired.
+
+Invariants:
+- Only one worker at a time holds a job, and only that worker's result counts.
+- A result is confirmed only after it is stored. A job whose `done` is confirmed is never reopened.
+- A worker gets jobs only while the stored state marks it as active.
+- A reserve is taken back only when the worker may no longer start it, and does not count as a delivery.
+- The death of a worker counts as a failed delivery only if the job is the only one that it can have run.
+
+Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from liftbridge.core.metadata.validation import shown
+from liftbridge.core.queues.isolation import BATCHES, CrashIsolation
+from liftbridge.core.queues.jobs import DEFERRING_RELEASES
+from liftbridge.core.queues.state import MILLISECOND, Call, QueueState, Time, WorkerState
+from liftbridge.core.queues.stored import encode
+from liftbridge.proto import queue_pb2 as pb
+from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+
+DEFAULT_LEASE_MS = 10_000
+MAX_WORKERS = 2000
+MAX_REASON_BYTES = 1000
+# This many pending results trigger a write even if nobody is waiting for it.
+MAX_UNHURRIED = 500
+# How long jobs that retention has removed are reported as lost.
+LOST_REPORT_TIME = 86_400_000 * MILLISECOND
+# A longer gap between two ticks means that the server was frozen, which must not count against worker leases.
+FREEZE_THRESHOLD = 1500 * MILLISECOND
+
+
+class JobLeases:
+    """The bookkeeping of which worker holds which job. Methods raise MetadataError for refused requests.
+
+    Arguments:
+        state: a new state, or the one that the previous leader stored.
+        max_open: the limit on open jobs, not counting delayed ones.
+
+    Attributes:
+        end: the offset after the last committed message. The caller keeps it current.
+        news: the calls that need a status update or have ended. The caller clears it.
+        changed: whether the state has changes to store.
+        urgent: whether someone is waiting for those changes to be stored.
+        begun, written: the numbers of the last write that was started, and of the last one that completed.
+    """
+
+    def __init__(self, state: QueueState, max_open: int, end: int, now: Time) -> None:
+        self.state = state
+        self.max_open = max_open
+        self.end = end
+        self.isolation = CrashIsolation(state, self._note_room, now.steady)
+        self.news: dict[Call, None] = {}
+        self.changed = self.urgent = False
+        self.begun = self.written = 0
+        self._jobs, self._counts, self._workers = state.jobs, state.counts, state.workers
+        self._workers_changed = self._dead_changed = False
+        self._inherited = sum(worker.inherited for worker in self._workers.values())
+        self._available: dict[WorkerState, None] = {}  # workers with room, least recently served first
+        self._unconfirmed: dict[Call, int] = {}  # the request sequences that the next write will confirm
+        self._confirming: dict[Call, int] = {}  # the sequences that the write in progress will confirm
+        self._results = self._results_writing = 0
+        self._ticked = now
+        # Ready plain jobs that certainly have not been started by a silent worker.
+        self._released: set[int] = set()
+        self._reused_from: int | None = None
+        self._jobs.deferred = dict.fromkeys(self._jobs.deferred, end)  # the stored state lacks these offsets
+
+    # -- workers -----------------------------------------------------------------------------------------
+
+    def open(self, request: pb.Open, now: Time) -> Call:
+        """Register a new call of a worker. The caller must then pass its first request to `handle`."""
+        worker = self._worker(request.worker, request.lease_ms, now)
+        self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
+        call = worker.call = Call(worker)
+        worker.active = False  # the write that activates it proves that this leader is not deposed
+        self._end_reserve(worker, keep={each.offset for each in request.working})
+        call.lost = self._claim(worker, request.working)
+        settings = self.state.settings
+        for name in vars(settings):
+            setattr(settings, name, getattr(request, name) or getattr(settings, name))
+        self.news[call] = None
+        self.changed = True
+        return call
+
+    def extend(self, request: pb.ExtendRequest, now: Time) -> set[int]:
+        """Extend a lease outside the worker's call, and return the listed jobs that it no longer holds."""
+        worker = self._worker(request.worker, request.lease_ms, now)
+        if worker.call is None:
+            return self._claim(worker, request.working)
+        # The call may have reported newer results than this request, so do not let the request reclaim jobs.
+        working = {each.offset for each in request.working}
+        self._start(worker, working & worker.reserve)
+        return {offset for offset in working - worker.started if not self._is_done(offset)}
+
+    def handle(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
+        """Apply one request of an open call."""
+        worker = call.worker
+        assert worker.call is call, "the call has ended"
+        worker.heard = worker.asked = now.steady
+        call.received = request.sequence
+        if not worker.active:
+            worker.active, worker.known_from, worker.lost_reserve = True, self.begun + 1, False
+            self._workers_changed = self.changed = self.urgent = True
+        if request.start:
+            self._start(worker, self._own(call, request.start) - worker.started)
+        if request.done:
+            done = self._take(worker, self._own(call, request.done))
+            self._jobs.finish(done)
+            self._counts.done += len(done)
+        if request.retry or request.reject:
+            self._handle_failures(call, request, now)
+        if request.release:
+            self._release(worker, {*request.release})
+        if results := len(request.done) + len(request.retry) + len(request.reject):
+            self._results += results
+            self._unconfirmed[call] = request.sequence
+            self.changed = True
+            may_wait = request.unhurried and results == len(request.done) and self._results < MAX_UNHURRIED
+            self.urgent |= not may_wait
+        if request.HasField("credit"):
+            call.credit = request.credit
+        if request.extend or call.lost:
+            self.news[call] = None
+        self._note_room(worker)
+
+    def block(self, call: Call, *, blocked: bool) -> None:
+        """Record whether a worker has stopped reading its responses."""
+        call.blocked = blocked
+        self._note_room(call.worker)
+
+    def disconnect(self, call: Call) -> None:
+        """Record that a call broke. The worker may not have noticed yet, so it keeps its jobs for now."""
+        if call.worker.call is call:
+            call.worker.call = None
+            self._note_room(call.worker)
+
+    def leave(self, call: Call, now: Time) -> None:
+        """Remove a worker that is leaving cleanly. The next write confirms all its requests."""
+        worker = call.worker
+        if worker.call is call:
+            self.disconnect(call)
+            self._remove(worker, f"worker {shown(worker.id)} left without a result", now, died=False)
+            self._unconfirmed[call] = call.received
+            self.urgent = True
+
+    def tick(self, now: Time) -> None:
+        """Expire reserves, leases and delays. Call this a few times per second while there are workers."""
+        frozen, self._ticked = now.steady - self._ticked.steady, now
+        for worker in list(self._workers.values()):
+            if frozen > FREEZE_THRESHOLD:
+                worker.heard = min(now.steady, worker.heard + frozen)
+                worker.asked = max(worker.asked, min(now.steady, worker.asked + frozen))
+            if worker.active and now.steady - worker.asked > worker.reserve_ms * MILLISECOND * 4 // 3:
+                worker.lost_reserve = not worker.reserve <= worker.flagged
+                if worker.call is not None and worker.reserve:
+                    worker.call.lost |= worker.reserve
+                    self.news[worker.call] = None
+                self._end_reserve(worker, keep=worker.started)
+                worker.active = False
+                self._workers_changed = self.changed = True
+                self._note_room(worker)
+            if not worker.active and now.steady - worker.heard > worker.lease_ms * MILLISECOND:
+                reason = f"worker {shown(worker.id)} was silent for its lease of {worker.lease_ms / 1000:g} s"
+                self._end_call(worker, reason)
+                self._remove(worker, reason, now, died=True)
+        self.isolation.expire(now.steady)
+        self._jobs.wake(now.wall)
+        if self._counts.lost and now.wall > self.state.lost_at + LOST_REPORT_TIME:
+            self._counts.lost, self.changed = 0, True
+        if not self._jobs.ready:
+            self._released.clear()
+
+    def _worker(self, name: str, lease_ms: int, now: Time) -> WorkerState:
+        worker, lease_ms = self._workers.get(name), lease_ms or DEFAULT_LEASE_MS
+        if worker is None:
+            if len(self._workers) >= MAX_WORKERS:
+                text = f"the group has {MAX_WORKERS} workers in this partition; let each take more jobs"
+                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, text)
+            worker = self._workers[name] = WorkerState(name, lease_ms, now.steady, now.steady)
+            self._workers_changed = self.changed = True
+        elif lease_ms > worker.lease_ms:  # shortening the lease would expire a reserve too early
+            worker.lease_ms = lease_ms
+            self._workers_changed = self.changed = True
+        worker.heard = now.steady
+        return worker
+
+    def _end_call(self, worker: WorkerState, reason: str) -> None:
+        if (call := worker.call) is not None:
+            call.ended = reason
+            self.news[call] = None
+            self.disconnect(call)
+
+    def _end_reserve(self, worker: WorkerState, keep: set[int]) -> None:
+        """Take back all jobs of a worker except `keep`, without counting a delivery."""
+        self._give_back(worker, (worker.reserve | worker.started) - keep)
+        self._inherited -= worker.inherited
+        worker.inherited = False
+
+    def _remove(self, worker: WorkerState, reason: str, now: Time, *, died: bool) -> None:
+        self._end_reserve(worker, keep=worker.started)
+        started = sorted(self._take(worker, set(worker.started)))
+        alone = len(started) == 1 and not worker.lost_reserve and self.isolation.had_nothing_else(worker)
+        for offset in started:
+            job = self._jobs.change(offset)
+            if died:
+                job.crashes, job.batch = job.crashes + 1, math.ceil(len(started) / BATCHES)
+            if alone or not died:
+                self._fail(offset, reason, None, now)
+            else:
+                self._jobs.delay(offset, now.wall + self._delay_ms(job.failures + 1) * MILLISECOND)
+        self.isolation.end(worker)
+        del self._workers[worker.id]
+        self._workers_changed = self.changed = True
+
+    def _note_room(self, worker: WorkerState) -> None:
+        if worker.is_known(self.written) and worker.room and not self.isolation.excludes(worker):
+            self._available[worker] = None
+        else:
+            self._available.pop(worker, None)
+
+    def revoke(self, offsets: set[int]) -> None:
+        """Drop open jobs in any state, and report them as lost to the workers that hold them."""
+        for worker in self._workers.values():
+            if held := (worker.reserve | worker.started) & offsets:
+                worker.reserve -= held
+                worker.started -= held
+                if worker.call is not None:
+                    worker.call.lost |= held
+                    self.news[worker.call] = None
+                self._note_room(worker)
+        for offset in self._jobs.dying.keys() & offsets:
+            del self._jobs.dying[offset]
+        self._jobs.withdraw(offsets)
+        self._jobs.finish(offsets)
+        self.changed |= bool(offsets)
+
+    # -- results -----------------------------------------------------------------------------------------
+
+    def _own(self, call: Call, offsets: Iterable[int]) -> set[int]:
+        """Return the jobs that the worker holds, and report other unfinished ones to it as lost."""
+        own = set(offsets)
+        if foreign := own - call.worker.started - call.worker.reserve:
+            call.lost.update(offset for offset in foreign if not self._is_done(offset))
+            own -= foreign
+        return own
+
+    def was_read(self, offset: int) -> bool:
+        """Return whether the queue has read an offset, so that its job is open, finished or in a span."""
+        return offset < self.state.next or offset in self.state.ahead
+
+    def _is_done(self, offset: int) -> bool:
+        """Return whether a job is finished and certainly not dead, since a dead job could be retried."""
+        letters = self.state.letters
+        may_be_dead = offset < letters.unknown_below or offset in letters.recent
+        return self.was_read(offset) and offset not in self._jobs and not may_be_dead
+
+    def _start(self, worker: WorkerState, offsets: set[int]) -> None:
+        if offsets:
+            worker.reserve -= offsets
+            worker.started |= offsets
+            self._counts.deliveries += len(offsets)
+            if self._jobs.tracked:
+                tracked = map(self._jobs.tracked.__getitem__, offsets - self._jobs.plain)
+                self._counts.redeliveries += sum(bool(job.failures or job.crashes) for job in tracked)
+            self.changed = True
+
+    def _take(self, worker: WorkerState, offsets: set[int]) -> set[int]:
+        """Remove jobs from the worker that has reported their results, and return them."""
+        self._start(worker, offsets - worker.started)
+        worker.started -= offsets
+        return offsets
+
+    def _give_back(self, worker: WorkerState, offsets: set[int]) -> set[int]:
+        started, reserve = offsets & worker.started, offsets & worker.reserve
+        worker.started -= started
+        worker.reserve -= reserve
+        self._jobs.make_ready(started | reserve)
+        self.changed |= bool(started)
+        return started | reserve
+
+    def _release(self, worker: WorkerState, offsets: set[int]) -> None:
+        """Take back jobs that a worker returns unfinished.
+
+        A job that is repeatedly released after its start goes to the back, so that it does not
+        hold up others.
+        """
+        jobs = self._jobs
+        for offset in sorted(offsets & worker.started):
+            job = jobs.change(offset)
+            job.releases += 1
+            if job.releases >= DEFERRING_RELEASES:
+                worker.started.remove(offset)
+                jobs.deferred[offset] = self.end
+            self.changed = True
+        self._released |= self._give_back(worker, offsets) & jobs.plain
+
+    def _handle_failures(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
+        for failure in request.retry:
+            if self._take(call.worker, self._own(call, (failure.offset,))):
+                after_ms = failure.after_ms if failure.HasField("after_ms") else None
+                self._jobs.change(failure.offset).crashes = 0
+                self._fail(failure.offset, failure.reason or "the job has failed", after_ms, now)
+        for failure in request.reject:
+            if self._take(call.worker, self._own(call, (failure.offset,))):
+                self._jobs.change(failure.offset).failures += 1
+                self._mark_dying(failure.offset, failure.reason or "the worker has rejected the job")
+
+    def _fail(self, offset: int, reason: str, after_ms: int | None, now: Time) -> None:
+        job = self._jobs.change(offset)
+        job.failures += 1
+        if job.failures >= self.state.settings.max_deliver:
+            self._mark_dying(offset, reason)
+            return
+        if after_ms is None:
+            after_ms = self._delay_ms(job.failures)
+        if after_ms:
+            self._jobs.delay(offset, now.wall + after_ms * MILLISECOND)
+        else:
+            self._jobs.make_ready((offset,))
+
+    def _delay_ms(self, failures: int) -> int:
+        settings = self.state.settings
+        return min(settings.retry_delay_ms << min(failures - 1, 32), settings.max_retry_delay_ms)
+
+    def _mark_dying(self, offset: int, reason: str) -> None:
+        job = self._jobs.change(offset)
+        job.reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
+        job.since = self.state.letters.until
+        self._jobs.dying[offset] = self.begun + 1
+        self.changed = self.urgent = True
+
+    def _claim(self, worker: WorkerState, working: Iterable[pb.Started]) -> set[int]:
+        """Reassign to a worker the jobs that it reports as running, and return those that it cannot have."""
+        deliveries = {each.offset: each.delivery for each in working}
+        self._start(worker, worker.reserve & deliveries.keys())
+        asked = {offset for offset in deliveries.keys() - worker.started if not self._is_done(offset)}
+        jobs, ahead = self._jobs, self.state.ahead
+        free = asked - jobs.dying.keys()
+        if self._reused_from is not None:
+            free = {offset for offset in free if offset < self._reused_from}
+        for other in self._workers.values() if free else ():
+            free = free - other.reserve - other.started
+        won = set()
+        for offset in sorted(free):
+            if not self.was_read(offset) and offset < self.end and len(ahead) < self.max_open:
+                ahead.add(offset)
+                jobs.plain.add(offset)
+            if offset in jobs and jobs.failures(offset) <= deliveries[offset]:
+                won.add(offset)
+        jobs.withdraw(won)
+        for offset in won:
+            if offset in jobs.tracked and jobs.tracked[offset].crashes:
+                # This delivery was already counted, and its worker did not die after all.
+                worker.started.add(offset)
+                jobs.change(offset).crashes -= 1
+            if jobs.failures(offset) == deliveries[offset] > 0:
+                worker.started.add(offset)  # this delivery was already counted, and did not fail after all
+            if jobs.failures(offset) != (failures := max(0, deliveries[offset] - 1)):
+                jobs.change(offset).failures = failures
+        self._start(worker, won - worker.started)
+        self.changed |= bool(won)
+        return asked - won
+
+    # -- storing -----------------------------------------------------------------------------------------
+
+    def begin_write(self) -> dict[str, bytes]:
+        """Start write number `begun`, and return the changed parts. Only one write may be in progress."""
+        assert self.begun == self.written, "a write is running"
+        parts = encode(self.state, workers=self._workers_changed, dead=self._dead_changed)
+        self._jobs.changed_pages.clear()
+        self.state.spans.changed_parts.clear()
+        self._workers_changed = self._dead_changed = self.changed = self.urgent = False
+        self._confirming, self._unconfirmed = self._unconfirmed, {}
+        self._results_writing, self._results = self._results, 0
+        self.begun += 1
+        return parts
+
+    def end_write(self) -> None:
+        """Record that the write in progress is committed, and confirm the results that it contains."""
+        self.written, self._results_writing = self.begun, 0
+        for call, sequence in self._confirming.items():
+            call.confirmed = sequence
+            self.news[call] = None
+        self._confirming = {}
+        for worker in self._workers.values():
+            if worker.known_from == self.written:
+                self._note_room(worker)
