@@ -8,7 +8,7 @@ needs a restart unless it says so. A state that somebody has requested is not a 
 partition has no `Problem`. Damaged offsets are a `Problem`, although everything else can be stored and read.
 
 `tests/broker/partition_faults.py` causes each fault. For a new fault, add a row there and here. A mirror that
-does not copy has a `Problem`, too (`mirrors/faults.py`), but none of these faults.
+does not copy has a `Problem`, too (`mirrors/errors.py`), but none of these faults.
 
 Invariant: a partition without a `Problem` stores published messages and can be read.
 """

@@ -262,7 +262,7 @@ def test_invalid_position_file_is_logged_and_ignored(server, api, content):
     server.start()
     create(server.api(), "later")
     assert all_events(server.api(), FIRST + 2 + START)[2:] == [created(FIRST + 2 + START, "later")]
-    server.wait_log("the stream has to do without it")
+    server.wait_log(", and is ignored")
 
 
 def test_forged_events_do_not_change_the_position(server, api):

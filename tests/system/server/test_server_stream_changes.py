@@ -174,10 +174,10 @@ def test_invalid_purge_is_refused(api, operator):
     with refused(grpc.StatusCode.NOT_FOUND, "No such partition: 4"):
         operator.PurgeStream(stream=name, partitions=[4], everything=True)
     for fields, text in (
-        ({}, "say one of"),
-        ({"everything": False}, "say one of"),
+        ({}, "specify exactly one of"),
+        ({"everything": False}, "specify exactly one of"),
         ({"before_offset": -1}, "cannot be negative"),
-        ({"before_offset": 1, "before_offsets": [1]}, "say one of"),
+        ({"before_offset": 1, "before_offsets": [1]}, "specify exactly one of"),
         ({"before_offsets": [1]}, "1 offsets for 0 partitions"),
         ({"before_offsets": [1, 2], "partitions": [0, 0]}, "named twice"),
     ):

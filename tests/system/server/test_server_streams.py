@@ -74,7 +74,7 @@ def test_invalid_stream_is_refused(api, fields, expected):
 
 def test_comma_is_a_part_of_the_subject(server, api):
     create(api, subject="shop.a,shop.b")
-    server.wait_log("records the one NATS subject 'shop.a,shop.b'")
+    server.wait_log("records the single NATS subject 'shop.a,shop.b'")
     request = api_pb2.PublishToSubjectRequest(subject="shop.a,shop.b", value=b"one")
     assert api.PublishToSubject(request, timeout=10).ack.stream == "orders"
 
