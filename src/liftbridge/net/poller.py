@@ -1,15 +1,18 @@
 """One task that waits for all sockets of the server, and calls their readers and writers.
 
-A task that waits for its own socket costs each read a pass of Trio's run loop and two system calls to ask for
-the next event. That is more than handling a single message. So readers park in `read_ready`, and the poller
-calls them one after another when their sockets are readable (`native/wire/poll.pxi`). Their output is sent
-after the last of them, so many clients that each send one message cost one write to NATS.
+If each socket had its own task, every read would cost an iteration of Trio's run loop and two
+system calls to register for the next event, which is more than it costs to handle a message.
+Instead, reader tasks park in `read_ready`, and the poller runs their callbacks when their sockets
+are readable (`native/wire/poll.pxi`). Output is flushed after the last callback, so many clients
+that each send one message cause a single write to NATS.
 
-On systems without epoll, each socket is waited for by a task. Nothing else differs.
+On systems without epoll, one task per socket does the waiting and runs the same callbacks.
 
 Invariants:
-* A socket leaves the poller before `read_ready` returns or raises, and so before it is closed.
-* Readers run one at a time and wait for nothing. What one raises is raised by its own `read_ready`.
+* A socket is removed from the poller before `read_ready` returns or raises, and therefore before
+  it is closed.
+* Read callbacks run one at a time and never block. An exception from a callback is raised by the `read_ready`
+  call that registered it.
 * The poller keeps the thread only while Trio has nothing else to run.
 """
 
@@ -26,19 +29,23 @@ import trio
 from liftbridge.native._wire import POLLER_POSSIBLE, EpollLoop, Turn
 from liftbridge.util.processors import usable_processors
 
-# The variable lets tests run without epoll on Linux.
+# The environment variable lets tests cover the fallback without epoll on Linux.
 POSSIBLE = POLLER_POSSIBLE and not os.environ.get("LIFTBRIDGE_NO_POLLER")
 
 
 def _idle_seconds(runnable: int = 0) -> float:
-    """Return the time until Trio's next deadline; 0 if a thread has called it or other tasks can run."""
+    """Return the time until Trio's next deadline, or 0 if other tasks or callbacks from threads
+    are ready to run."""
     now = trio.lowlevel.current_statistics()
     busy = now.tasks_runnable != runnable or now.run_sync_soon_queue_size
     return 0.0 if busy else now.seconds_to_next_deadline
 
 
-class _LoneTask(trio.abc.Instrument):
-    """Notes whether this pass of Trio's loop runs only one task. The statistics omit the tasks of a pass."""
+class _SingleTaskDetector(trio.abc.Instrument):
+    """A Trio instrument that records whether the current run loop iteration runs only one task.
+
+    Trio's statistics do not count tasks that are already scheduled in the current iteration.
+    """
 
     is_alone = False
 
@@ -47,11 +54,11 @@ class _LoneTask(trio.abc.Instrument):
 
 
 class Poller(EpollLoop):
-    """The sockets and pipes of one event loop."""
+    """The epoll set that watches all sockets and pipes of one event loop."""
 
     async def serve(self) -> None:
         """Call readers and writers until cancelled."""
-        task = _LoneTask()
+        task = _SingleTaskDetector()
         trio.lowlevel.add_instrument(task)
         try:
             while True:
@@ -65,7 +72,8 @@ _poller: trio.lowlevel.RunVar[Poller | None] = trio.lowlevel.RunVar("liftbridge 
 
 
 def current_poller() -> Poller | None:
-    """Return the poller of this event loop, which the first call starts; None on systems without epoll."""
+    """Return the poller of this event loop, starting it on first use. Return None on systems
+    without epoll."""
     try:
         return _poller.get()
     except LookupError:
@@ -77,16 +85,16 @@ def current_poller() -> Poller | None:
 
 
 def allow_spinning() -> None:
-    """Let the poller of this event loop spin, if others have a processor left meanwhile."""
+    """Allow the poller to busy-wait, provided that this leaves a CPU core for other processes."""
     poller = current_poller()
     if poller is not None:
         poller.may_spin = usable_processors() >= 2
 
 
 async def read_ready(fd: int, on_readable: Callable[[], bool], turn: Turn) -> None:
-    """Have `on_readable` called whenever a socket has something to read, until it returns False.
+    """Call `on_readable` whenever a socket is readable, until the callback returns False.
 
-    `turn` is open meanwhile. Raises what `on_readable` raises.
+    Each call happens within a read cycle. Exceptions from the callback propagate to the caller.
     """
     poller = current_poller()
     if poller is None:
@@ -110,7 +118,7 @@ async def read_ready(fd: int, on_readable: Callable[[], bool], turn: Turn) -> No
 
 
 def when_writable(fd: int, on_writable: Callable[[], None]) -> Callable[[], object]:
-    """Have `on_writable` called once when a socket has room. Returns a function that cancels this."""
+    """Call `on_writable` once when a socket becomes writable. Return a function that cancels the call."""
     poller = current_poller()
     if poller is not None:
         poller.set_writer(fd, on_writable)

@@ -1,12 +1,12 @@
 """The connection class of the server. Clients, NATS and replication all use it, with or without TLS.
 
-A `SocketConnection` owns a socket, its TLS session and its send buffer. The poller calls it when the socket
-is readable, or writable after it was full, so no task runs while data flows (docs/internals/fast-path.md).
-The system calls and the encryption are in `native/wire/socket.pxi`.
+A `SocketConnection` owns a socket, its TLS session and its send buffer. The poller calls the connection when
+the socket becomes readable or writable, so no task runs while data flows (docs/internals/fast-path.md). The
+system calls and the encryption are in `native/wire/socket.pxi`.
 
 Invariants:
-* Nothing blocks on a peer. What a socket refuses waits in memory, and the writers limit how much that is.
-* Errors of the socket and of TLS are raised by `read`, as OSError, after all data that came before them.
+* Writes never block. Data that the socket does not accept is buffered, and writers must limit its amount.
+* `read` raises socket and TLS errors as OSError, after it has delivered all data that arrived earlier.
 * One task reads at a time, and `close` is called after it has finished.
 """
 
@@ -25,7 +25,7 @@ from liftbridge.net.poller import read_ready, when_writable
 __all__ = ["BROKEN", "SendBuffer", "SocketConnection", "Turn", "wait_sent"]
 
 BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
-"""What Trio's own streams raise when their connection is gone."""
+"""The exceptions that Trio's own streams raise when their connection is lost."""
 
 _LINGER_SECONDS = 1.0
 
@@ -46,7 +46,7 @@ class SocketConnection(SocketCore):
         return cls((await trio.open_tcp_stream(host, port)).socket, turn)
 
     async def start_tls(self, context: ssl.SSLContext, server_hostname: str | None = None) -> ssl.SSLObject:
-        """Perform the TLS handshake: as the client of `server_hostname`, or without one as the server.
+        """Perform the TLS handshake, as a client if `server_hostname` is given and otherwise as a server.
 
         Raises ssl.SSLError if it fails, and leaves the alert for the peer in `tls_output`. Raises another
         OSError if the connection breaks, or ends before this side has sent anything.
@@ -70,10 +70,10 @@ class SocketConnection(SocketCore):
         return session
 
     async def read(self, on_data: Callable[[memoryview], bool]) -> bool:
-        """Call `on_data` in a turn with everything that arrives, until it returns False or the stream ends.
+        """Pass incoming data to `on_data`, within a read cycle, until it returns False or the stream ends.
 
         The view may be empty, and is only valid during the call. Returns False at the end of the stream.
-        Raises OSError, and what `on_data` raises.
+        Raises OSError, and any exception from `on_data`.
         """
         wanted = True
 
@@ -94,7 +94,7 @@ class SocketConnection(SocketCore):
         return not wanted
 
     async def receive(self) -> bytes:
-        """Return the next bytes, none at the end of the stream. For handshakes. Raises OSError."""
+        """Return the next data of a handshake, or b"" at the end of the stream. Raises OSError."""
         received = bytearray()
 
         def keep(data: memoryview) -> bool:
@@ -105,7 +105,7 @@ class SocketConnection(SocketCore):
         return bytes(received)
 
     async def finish(self) -> None:
-        """Send everything, end the stream, and give the peer a second to close its side.
+        """Flush the output, shut down the sending side, and wait up to a second for the peer to close.
 
         Closing a socket with unread input resets the connection, and the peer may lose the last bytes.
         """
@@ -117,8 +117,8 @@ class SocketConnection(SocketCore):
             await self.read(lambda _: True)
 
     def close(self) -> None:
-        """Send what the socket accepts at once, discard the rest, and close it. Does nothing a second
-        time."""
+        """Send what the socket accepts immediately, discard the rest, and close the socket. This
+        is idempotent."""
         if self.fd >= 0:
             self._end_session()
             if self._cancel_wait is not None:
@@ -130,7 +130,7 @@ class SocketConnection(SocketCore):
         """Send the buffered bytes and TLS's close_notify. Later writes to that buffer are not sent."""
         self.replace_output(SendBuffer(self.turn)).close()
         if self.session is not None and self.error is None:
-            with suppress(ssl.SSLError):  # it also wants the close_notify of the peer
+            with suppress(ssl.SSLError):  # raised because the peer's close_notify has not arrived
                 self.session.unwrap()
             self.send_tls_output()
 
@@ -150,7 +150,7 @@ class SocketConnection(SocketCore):
 
 
 async def _run_turn(turn: Turn) -> None:
-    """Flush what tasks have written in one pass of Trio's loop, with one system call per socket."""
+    """Run an empty read cycle, which flushes the output of tasks with one system call per socket."""
     turn.begin()
     turn.end()
 

@@ -208,8 +208,8 @@ async def test_server_that_verifies_clients_requires_a_certificate(tmp_path, log
 
 @pytest.mark.parametrize("scheme", ["nats", "tls"])
 async def test_server_certificate_of_an_unknown_ca_is_refused(tmp_path, log, authority, scheme):
-    stranger = Authority(tmp_path / "stranger")
-    credentials = stranger.credentials() if scheme == "nats" else NatsCredentials()
+    anonymous = Authority(tmp_path / "stranger")
+    credentials = anonymous.credentials() if scheme == "nats" else NatsCredentials()
     with start(tmp_path, authority.config()) as nats:
         url = nats.url.replace("nats", scheme)
         async with running(url, credentials=credentials) as connection:
@@ -297,7 +297,7 @@ async def test_subscriptions_are_restored_after_a_restart(tmp_path, log):
             assert await inbox.wait(1) == [b"kept"]
             assert await grouped.wait(1) == [b"kept"]
             assert connection.reconnects == 1
-            assert connection.parser.unknown_subscription == 0
+            assert connection._parser.unknown_subscription == 0
 
 
 async def test_lost_connection_ends_waits(tmp_path, monkeypatch):
@@ -697,7 +697,7 @@ class StepCounter(trio.abc.Instrument):
 
 
 async def test_cancellation_at_any_moment_leaves_no_connection(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_PAUSE", 0.001)
+    monkeypatch.setattr(module, "FIRST_RECONNECT_DELAY", 0.001)
 
     async def life(nats, at):
         """Connect, subscribe, publish; the number of steps that were left when it was over."""

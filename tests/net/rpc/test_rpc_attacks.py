@@ -13,7 +13,7 @@ from hpack import Encoder
 from rpc_support import PREFACE, Api, RawClient, length_prefixed, serve
 
 from liftbridge.net.rpc import Limits
-from liftbridge.net.rpc.limits import Meter
+from liftbridge.net.rpc.limits import RateLimiter
 from liftbridge.proto import api_pb2
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -427,7 +427,7 @@ async def test_reset_of_a_waiting_call_releases_its_bytes(nursery, connect):
 
 
 async def test_meter_restarts_after_its_period(autojump_clock):
-    meter = Meter(2, 10.0)
+    meter = RateLimiter(2, 10.0)
     for _ in range(3):
         assert [meter.exceeded() for _ in range(4)] == [False, False, True, True]
         await trio.sleep(10)

@@ -272,5 +272,5 @@ async def test_only_unary_methods_are_served_without_a_task():
         async def Subscribe(self, input_message, request):
             yield api_pb2.Message()
 
-    with pytest.raises(TypeError, match="immediate"):
+    with pytest.raises(TypeError, match="only supports unary"):
         RpcServer([Wrong()])

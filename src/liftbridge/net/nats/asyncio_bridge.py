@@ -1,9 +1,9 @@
-"""Connects asyncio and Trio. The handshake of nats-py is asyncio code, and the rest of the server uses Trio.
+"""Bridges asyncio and Trio, because the nats-py handshake is asyncio code and the server runs on Trio.
 
-trio-asyncio runs an asyncio loop inside Trio, and is used where it can be imported. It needs parts of asyncio
-that Python 3.14 has removed. There, asyncio gets a loop of its own in a worker thread, and calls Trio for
-every I/O operation. Both ways have the same interface: `call_asyncio` runs an asyncio function from Trio, and
-`call_trio` runs a Trio function inside it. Results, exceptions and cancellation pass in both directions.
+trio-asyncio runs an asyncio loop inside Trio, but it depends on parts of asyncio that Python 3.14 has
+removed. From that version on, an asyncio loop runs in a worker thread and calls into Trio for all I/O. Both
+bridges have the same interface: `call_asyncio` runs an asyncio function from Trio, and `call_trio` runs a
+Trio function inside it. Results, exceptions and cancellation pass in both directions.
 
 Invariant: when `call_asyncio` returns or raises, nothing that it started is still running.
 """
@@ -21,11 +21,12 @@ import trio
 Result = TypeVar("Result")
 
 
-class Bridge(Protocol):
-    """See the module."""
+class AsyncioBridge(Protocol):
+    """A way to call asyncio code from Trio, and Trio code from that asyncio code."""
 
     def opened(self) -> AbstractAsyncContextManager[asyncio.AbstractEventLoop | None]:
-        """The block in which `call_asyncio` works. Returns the asyncio loop if one loop serves all calls."""
+        """Return the context in which `call_asyncio` may be used. It yields the shared asyncio
+        loop, if any."""
 
     async def call_asyncio(self, function: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """Run an asyncio function from Trio."""
@@ -55,7 +56,7 @@ class TrioAsyncioBridge:
 
 
 class ThreadBridge:
-    """asyncio in a worker thread, with one loop per call."""
+    """A bridge that runs each call in a new asyncio loop in a worker thread."""
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[asyncio.AbstractEventLoop | None]:
@@ -70,7 +71,7 @@ class ThreadBridge:
 
 
 def _run(function: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-    """`asyncio.run` with asyncio's own loop, because trio-asyncio changes the default."""
+    """Run a coroutine like `asyncio.run`, but avoid the default loop, which trio-asyncio replaces."""
     loop = asyncio.SelectorEventLoop()
     try:
         return loop.run_until_complete(function())
@@ -82,4 +83,4 @@ def _run(function: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         loop.close()
 
 
-BRIDGE: Bridge = ThreadBridge() if sys.version_info >= (3, 14) else TrioAsyncioBridge()
+BRIDGE: AsyncioBridge = ThreadBridge() if sys.version_info >= (3, 14) else TrioAsyncioBridge()

@@ -1,36 +1,35 @@
-"""A connection to NATS on Trio, which is reopened after a failure and moves before its server stops.
+"""A NATS connection that reconnects after a failure and migrates before its NATS server shuts down.
 
 A server has several connections, so that a slow one does not delay the others: ingest (messages for
 partitions), acks (sent by partitions) and publishes (messages of gRPC clients, and the acks for them).
 
-The task `run` keeps the connection open: it connects, restores the subscriptions, uses the link (`link.py`)
-until it breaks, waits for a growing interval, and starts again, until it is cancelled. Without a connection
-nothing is buffered: `send` raises an error, and `enqueue` refuses. A publish that fails at once is better
-than one that arrives minutes later.
+The task `run` connects, restores the subscriptions, uses the resulting link (`link.py`) until it breaks, and
+reconnects with backoff. Nothing is buffered while disconnected: `send` raises an error and `enqueue` returns
+False. A publish that fails at once is better than one that arrives minutes later.
 
-A NATS server that stops in lame duck mode says so, and closes connections seconds later. Until then the
-connection moves to another server:
+A NATS server in lame duck mode announces its shutdown some seconds before it closes its connections. During
+that time, the connection migrates to another server:
 
-1. The new link requests all subscriptions. A message that the old one publishes arrives at the new one when
-   the old server knows them.
-2. The writer changes to the new link when everything that it has sent has reached the new server.
-3. The old link unsubscribes and reads what is still to come. A message that another NATS server sends to the
-   old one meanwhile is passed on to the new one.
+1. The new link requests all subscriptions. The old link then publishes a probe message, whose arrival on the
+   new link proves that the old server knows the new subscriptions.
+2. The send buffer switches to the new link once everything sent so far has reached the new server.
+3. The old link unsubscribes and reads the remaining messages. The old server forwards later messages from
+   other NATS servers to the new one.
 
-The connection also moves when its server does not answer any more and another one does, because that machine
-may be dead. If it only stood still, the old link delivers what was kept there.
+The connection also migrates when its server stops responding and another one is reachable. If the old server
+was only suspended, the old link later delivers the messages that were buffered there.
 
 NATS gives each message to one member of a queue group, preferably at the server where it was published. So
-each message reaches one of the two links, without a gap and without a copy. Subscriptions without a queue
-group get copies for a moment.
+each message reaches one of the two links, with no loss or duplication. Subscriptions without a queue group
+briefly receive duplicates.
 
 Invariants:
-* A subscription is in `_subscriptions` from `subscribe` to `unsubscribe`, and is requested until NATS has it
-  (`subscriptions.py`).
-* `_link` has the writer, except while `_moving` is set: then the writer is between two links.
-* At most `MAX_PENDING` bytes, plus the last piece, wait to be written. `send` waits for space. `enqueue`,
-  which cannot wait, refuses and counts.
-* Discovered servers are forgotten when a later list does not contain them, so the list stays limited.
+* A subscription is in `_subscriptions` from `subscribe` to `unsubscribe`, and is retried until NATS accepts
+  it (`subscriptions.py`).
+* The send buffer is attached to `_link`, except while `_moving` is set and it is between two links.
+* At most `MAX_PENDING` bytes plus one write are buffered. `send` waits for space, whereas `enqueue` drops the
+  data and counts that.
+* Each server list from NATS replaces the previously discovered servers, so the list stays bounded.
 """
 
 from __future__ import annotations
@@ -48,46 +47,48 @@ import trio
 
 from liftbridge.native._wire import CollectingSink, NatsParser, Sink
 from liftbridge.net.nats.gaps import Gap
-from liftbridge.net.nats.link import FLUSH_TIMEOUT, Link
-from liftbridge.net.nats.outage import Outage
+from liftbridge.net.nats.link import FLUSH_TIMEOUT, NatsLink
+from liftbridge.net.nats.outage import OutageLogger
 from liftbridge.net.nats.probes import anybody_may_publish, read_max_payload
-from liftbridge.net.nats.subscriptions import Subscription, Subscriptions
+from liftbridge.net.nats.subscriptions import SubscriptionTable
 from liftbridge.net.nats.transport import (
+    EstablishedConnection,
     NatsAddress,
     NatsConnectError,
     NatsCredentials,
-    OpenConnection,
     discovered_servers,
     open_connection,
 )
 from liftbridge.net.sockets import SendBuffer, Turn, wait_sent
+from liftbridge.util.backoff import Backoff
 
 CONNECT_TIMEOUT = 5.0
-FIRST_PAUSE = 0.05
-LONGEST_PAUSE = 2.0
-# The same while the server is about to stop.
-LONGEST_PAUSE_BEFORE_STOP = 0.5
-# After a shorter connection, the pause before the next attempt grows.
+FIRST_RECONNECT_DELAY = 0.05
+MAX_RECONNECT_DELAY = 2.0
+# The maximum delay between attempts to migrate away from a NATS server that is stopping or unresponsive.
+MAX_MIGRATION_DELAY = 0.5
+# The reconnect backoff is reset only after a connection has lasted this long.
 STABLE_SECONDS = 5.0
-# Limits the log lines about refused publishes, because clients can cause them.
-COMPLAINT_INTERVAL = 1.0
+# Refused publishes are logged at most this often, because clients can cause them at will.
+REFUSAL_LOG_INTERVAL = 1.0
 PING_INTERVAL = 5.0
 MAX_PENDING = 16 << 20
 DEFAULT_MAX_PAYLOAD = 1 << 20  # the default of nats-server
 UNLIMITED_PAYLOAD = 64 << 20  # the most that nats-server permits
-# Between two questions for the maximum payload: regular ones, and those because of a large message.
-LIMIT_INTERVAL = 10.0
-LIMIT_PAUSE = 1.0
-# Pauses before refused subscriptions are retried, and the number of retries at once. NATS logs each refusal.
-FIRST_RETRY = 0.1
-LONGEST_RETRY = 3.0
-RETRIES_AT_ONCE = 256
-# How long a message may take from the old NATS server to the new one, and how much longer all others may take
-# to learn of the new subscriptions.
-PASSAGE_TIMEOUT = 2.0
-SPREAD_SECONDS = 0.1
+# How often `max_payload` is polled, and the minimum interval between checks that oversized messages trigger.
+MAX_PAYLOAD_POLL_INTERVAL = 10.0
+MIN_PAYLOAD_CHECK_INTERVAL = 1.0
+# The backoff and the batch size for retrying refused subscriptions. NATS logs every refusal.
+FIRST_RESUBSCRIBE_DELAY = 0.1
+MAX_RESUBSCRIBE_DELAY = 3.0
+RESUBSCRIBE_BATCH_SIZE = 256
+# During a migration: the timeout for a message from the old NATS server to reach the new one, and the
+# additional time for the other NATS servers to learn of the new subscriptions.
+ROUTING_TIMEOUT = 2.0
+PROPAGATION_DELAY = 0.1
 
 _NO_PUBLISH = re.compile(r"permissions violation for publish(?: to (?P<subject>\".*\"))?", re.IGNORECASE)
+_SILENT = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
 _TOO_LARGE = "maximum payload violation"
 _RECONNECTING = "NATS has closed the connection because of another message; publish again"
 
@@ -103,29 +104,25 @@ class NatsPermissionError(Exception):
 class NatsConnection:
     """A connection to one of `servers` that is reopened after a failure.
 
-    `servers` are URLs; other servers of the same cluster are discovered. `purpose` names the connection in
-    the log and, after `name`, in NATS monitoring. After a read, the method `on_messages()` is called for the
-    owners of sinks that received messages. `pace`, if given, is called after every read. If it returns an
-    awaitable, this is awaited before the next read, so the owner can slow down the connection. `turn`: the
-    readers' turns of the event loop, if others share them. A server gets a PING every `ping_interval`
-    (seconds). If two are not answered, the connection moves to another server, and it ends after twelve.
+    After each read, `on_messages()` is called on the owner of every sink that has received messages.
 
-    `on_lost` is called after the end of a connection. If NATS has ended it because of a message larger than
-    `max_payload`, the call comes after the next attempt to connect, which tells the new limit.
-    `on_refused` is called with the subject of each publish that NATS refuses.
+    Arguments:
+        servers: NATS URLs. Other servers of the same NATS cluster are discovered.
+        name, purpose: identify the connection in NATS monitoring. `purpose` also names its logger.
+        pace: called after every read. If it returns an awaitable, the next read waits for that.
+        ping_interval: the seconds between keepalive PINGs.
+        turn: pass this to share read cycles with other connections.
 
-    `writer` receives the output of `send` and `enqueue`. Callers can use it directly if they check that it
-    has room.
-
-    `outage` logs why there is no connection. Connections to the same server share one, so the reason is
-    logged once.
-
-    `inboxes` begins the subjects on which this connection sends messages to itself, and its first part those
-    that only servers use. `on_gap` is called when messages on other subjects may be missing, because the
-    connection was lost.
-
-    `reconnects` counts lost connections, `moves` those to another server without a loss, `refused_sends` the
-    calls of `enqueue` without room, and `refused_publishes` the publishes that NATS refused.
+    Attributes:
+        writer: the send buffer. Callers may write to it directly after checking that it has room.
+        on_lost: called when the connection is lost. If the cause was a message above `max_payload`, the call
+            is deferred until after the next connection attempt, which reveals the new limit.
+        on_refused: called with the subject of each publish that NATS refuses.
+        on_gap: called when messages from users may have been missed because the connection was lost.
+        inboxes: the prefix for probes to itself. Its parent subject is reserved for servers.
+        outage: logs failed connection attempts. Connections to the same servers share one.
+        reconnects, moves: the numbers of lost connections and of migrations.
+        refused_sends, refused_publishes: the numbers of writes that `enqueue` dropped and that NATS refused.
     """
 
     def __init__(
@@ -147,27 +144,27 @@ class NatsConnection:
         self.pace = pace
         self.on_lost: Callable[[], None] | None = None
         self.on_refused: Callable[[str], None] | None = None
-        self._too_large = False  # NATS has ended the connection for this, and `on_lost` was not called yet
+        self._too_large = False  # disconnected for an oversized message; `on_lost` is pending
         self._ping_interval = ping_interval
         self._log = logging.getLogger(f"liftbridge.nats.{purpose}")
-        self._subscriptions = Subscriptions(self._log)
+        self._subscriptions = SubscriptionTable(self._log)
         self._turn = turn or Turn()
         self.writer = SendBuffer(self._turn)
         self.writer.limit = MAX_PENDING
         self.writer.max_message = DEFAULT_MAX_PAYLOAD
-        self._parser = NatsParser()  # of `_link`, or of the next one
-        self._link: Link | None = None
-        self._links: list[Link] = []  # `_link`, and the other one during a move
+        self._parser = NatsParser()  # belongs to `_link`, or to the next link while disconnected
+        self._link: NatsLink | None = None
+        self._links: list[NatsLink] = []  # `_link` and, during a migration, the other link
         self._moving: trio.Event | None = None
-        self._received = 0  # by links that have ended, if they had a parser of their own
+        self._received = 0  # messages counted by the parsers of closed links
         self._up = trio.Event()
-        self._lost: Link | None = None  # the last link, while messages may be missing since its end
+        self._lost: NatsLink | None = None  # the link that was lost, until its delivery gap is reported
         self._limit_asked = -math.inf
         self._limit_wanted = trio.Event()
         self._limit_known = trio.Event()
-        self._complaints = 0
-        self._complained_at = -COMPLAINT_INTERVAL
-        self.outage = Outage()
+        self._unlogged_refusals = 0
+        self._refusal_logged_at = -REFUSAL_LOG_INTERVAL
+        self.outage = OutageLogger()
         self.inboxes = "_INBOX"
         self.on_gap: Callable[[Gap], None] | None = None
         self.last_error = ""
@@ -180,12 +177,11 @@ class NatsConnection:
 
     @property
     def connected(self) -> bool:
-        """Whether the connection is usable now."""
         return self._link is not None
 
     @property
     def silent(self) -> bool:
-        """Whether the server has stopped to answer, and no other one has been found yet."""
+        """Whether the NATS server has stopped responding and no replacement has been found yet."""
         return self._link is not None and self._link.silent
 
     @property
@@ -201,17 +197,13 @@ class NatsConnection:
 
     @property
     def wants_login(self) -> bool:
-        """Whether the connected server asks for a login."""
+        """Whether the connected NATS server requires authentication."""
         return self._link is not None and self._link.opened.wants_login
 
     async def is_open_to_anybody(self, subject: str) -> bool:
-        """Whether the server lets clients without a login publish on a subject. It gets an empty message."""
+        """Check whether unauthenticated clients may publish to a subject, by publishing an empty message."""
         link = self._link
         return link is not None and await anybody_may_publish(link.opened, self._credentials, subject)
-
-    @property
-    def parser(self) -> NatsParser:
-        return self._parser
 
     @property
     def messages(self) -> int:
@@ -226,12 +218,12 @@ class NatsConnection:
 
     @property
     def local_host(self) -> str:
-        """The address of this machine towards NATS; "" without a connection."""
+        """The local IP address of the connection, or "" while disconnected."""
         return "" if self._link is None else str(self._link.opened.stream.socket.getsockname()[0])
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes that wait to be written."""
+        """The number of bytes in the send buffer."""
         return self.writer.queued
 
     async def wait_connected(self) -> None:
@@ -243,7 +235,7 @@ class NatsConnection:
 
     @property
     def missing(self) -> Mapping[str, str]:
-        """The reasons for missing subscriptions, by subject. Without a connection, those of the last one."""
+        """The subjects that NATS refuses, with its reasons. They are retained while disconnected."""
         return self._subscriptions.missing
 
     @property
@@ -256,9 +248,9 @@ class NatsConnection:
     ) -> int:
         """Deliver the messages on `subject` to `sink`. Returns the id of the subscription.
 
-        With a connection, this returns after the answer of NATS. Otherwise the next connection creates the
-        subscription. A refused or revoked subscription is retried until NATS accepts it. Messages that are
-        published until then are lost.
+        While connected, this waits for NATS to accept or refuse the subscription. Otherwise the next
+        connection creates the subscription. A refused or revoked subscription is retried until NATS accepts
+        it. Messages that are published until then are lost.
 
         `on_change` is called with the reason when NATS refuses or revokes the subscription, and with "" when
         it accepts it. The first call may come before this method returns. It must not raise, because the
@@ -284,7 +276,7 @@ class NatsConnection:
         return sid
 
     def request(self, subject: str, sink: Sink, queue: str, on_change: Callable[[str], None]) -> int:
-        """Do the same without waiting for the answer, which `wait_answers` does."""
+        """Subscribe like `subscribe`, but return immediately. Use `wait_answers` to wait for the response."""
         subscription = self._subscriptions.add(subject, queue, sink, on_change)
         self._parser.attach(subscription.sid, sink)
         if self._link is not None:
@@ -292,13 +284,13 @@ class NatsConnection:
         return subscription.sid
 
     async def wait_answers(self) -> None:
-        """Wait until NATS has answered all requests so far, unless it is silent or there is no connection."""
+        """Wait until NATS has responded to all requests so far, has timed out, or is disconnected."""
         link = self._link
         if link is not None and link.pings:
             await link.wait_answer(link.pings[-1])
 
     def unsubscribe(self, sid: int) -> None:
-        """End a subscription, also one that is being finished. Messages in flight are dropped and counted."""
+        """Unsubscribe immediately, even during `finish`. Messages in flight are dropped and counted."""
         self._subscriptions.remove(sid)
         for link in self._links:
             link.unsubscribe([sid])
@@ -310,19 +302,18 @@ class NatsConnection:
                 parser.detach(sid)
 
     async def finish(self, sids: Collection[int]) -> None:
-        """End subscriptions. Returns after all their messages have arrived, or when NATS is silent."""
+        """Unsubscribe, and wait until the messages in flight have arrived or NATS has timed out."""
         for sid in sids:
             self._subscriptions.remove(sid)
         try:
-            links = [link for link in self._links if not (link.retired and link.silent)]
             if sids:
-                await self._finish(links, sids)
+                await self._finish([each for each in self._links if not (each.retired and each.silent)], sids)
         finally:
             for sid in sids:
                 self._detach(sid)
 
-    async def _finish(self, links: Collection[Link], sids: Collection[int]) -> None:
-        """Unsubscribe, and wait until the messages that NATS has sent before have arrived."""
+    async def _finish(self, links: Collection[NatsLink], sids: Collection[int]) -> None:
+        """Unsubscribe on the given links, and wait for the messages in flight."""
         pings = []
         for link in links:
             link.unsubscribe(sids)
@@ -330,7 +321,7 @@ class NatsConnection:
         for link, ping in pings:
             await link.wait_answer(ping)
             if not ping.answered.is_set():
-                self._log.warning("%s", _silent("messages in flight may be lost"))
+                self._log.warning("%s: messages in flight may be lost", _SILENT)
 
     # -- writing ---------------------------------------------------------------------------------------
 
@@ -345,21 +336,16 @@ class NatsConnection:
         self.writer.write(data)
 
     def enqueue(self, data: bytes) -> bool:
-        """Write NATS protocol bytes without waiting. Returns False, and counts it, if that is impossible."""
+        """Write NATS protocol bytes without waiting. Return False if the buffer is full or closed."""
         if not self.writer.has_room():
             self.refused_sends += 1
             return False
         self.writer.write(data)
         return True
 
-    @property
-    def full(self) -> bool:
-        """Whether the maximum number of bytes is waiting."""
-        return self.writer.is_open and not self.writer.has_room()
-
     async def wait_room(self) -> None:
-        """Wait while the connection is `full`."""
-        while self.full:
+        """Wait while the send buffer is full."""
+        while self.writer.is_open and not self.writer.has_room():
             await wait_sent(self.writer)
 
     async def drain(self) -> None:
@@ -383,7 +369,7 @@ class NatsConnection:
         ping = link.ping()
         await link.wait_answer(ping)
         if not ping.answered.is_set():
-            raise NatsUnavailableError(_silent())
+            raise NatsUnavailableError(_SILENT)
         if ping.lost:
             raise NatsUnavailableError("the connection to NATS was lost")
 
@@ -392,7 +378,7 @@ class NatsConnection:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connection open until cancelled. `started` is reported at once, not after connecting."""
         task_status.started()
-        pause = FIRST_PAUSE
+        backoff = Backoff(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
         lost = ""
         async with trio.open_nursery() as links:
             while True:
@@ -402,7 +388,8 @@ class NatsConnection:
                     self.last_error = str(error)
                     self._note_lost()
                     self.outage.failed(self, error.failures)
-                    self._log.debug("trying again in %.2f s: %s", pause, error)
+                    delay = backoff.next_delay()
+                    self._log.debug("trying again in %.2f s: %s", delay, error)
                 else:
                     self.outage.over(self)
                     since = trio.current_time()
@@ -411,24 +398,22 @@ class NatsConnection:
                     before, lost = lost, self.last_error or "NATS closed it"
                     stable = trio.current_time() - since > STABLE_SECONDS
                     if stable:
-                        pause = FIRST_PAUSE
+                        backoff.reset()
+                    delay = backoff.next_delay()
                     # A server that repeatedly accepts and closes the connection must not fill the log.
+                    level = logging.WARNING if stable or lost != before else logging.DEBUG
                     self._log.log(
-                        logging.WARNING if stable or lost != before else logging.DEBUG,
-                        "lost the connection to NATS (%s); reconnecting in %.2f s",
-                        lost,
-                        pause,
+                        level, "lost the connection to NATS (%s); reconnecting in %.2f s", lost, delay
                     )
-                await trio.sleep(pause)
-                pause = min(pause * 2, LONGEST_PAUSE)
+                await trio.sleep(delay)
 
-    async def _open(self, servers: Sequence[NatsAddress]) -> OpenConnection:
+    async def _open(self, servers: Sequence[NatsAddress]) -> EstablishedConnection:
         return await open_connection(servers, self._name, self._credentials, CONNECT_TIMEOUT, turn=self._turn)
 
-    async def _use(self, links: trio.Nursery, opened: OpenConnection) -> None:
-        """Use a connection, and those to which it moves, until one is lost."""
+    async def _use(self, links: trio.Nursery, opened: EstablishedConnection) -> None:
+        """Run a new link, and any links that replace it through migration, until the connection is lost."""
         opened.stream.replace_output(self.writer)
-        link: Link | None = self._begin(links, opened, self._parser)
+        link: NatsLink | None = self._begin(links, opened, self._parser)
         assert link is not None
         for subscription in self._subscriptions.wanted:
             link.ping(subscription)
@@ -436,19 +421,19 @@ class NatsConnection:
         self._log.info("connected to NATS %s at %s", link.info.get("version", "?"), opened.address)
         while link is not None:
             async with trio.open_nursery() as beside:
-                beside.start_soon(self._ask_again, link)
+                beside.start_soon(self._retry_subscriptions, link)
                 await link.leaving.wait()
-                link = await self._leave(links, link)
+                link = await self._migrate(links, link)
                 beside.cancel_scope.cancel()
 
-    def _begin(self, links: trio.Nursery, opened: OpenConnection, parser: NatsParser) -> Link:
-        link = Link(self, opened, parser, log=self._log, ping_interval=self._ping_interval)
+    def _begin(self, links: trio.Nursery, opened: EstablishedConnection, parser: NatsParser) -> NatsLink:
+        link = NatsLink(self, opened, parser, self._subscriptions, self._log, self._ping_interval)
         self._links.append(link)
         links.start_soon(link.run)
         return link
 
-    def _adopt(self, link: Link) -> None:
-        """Use this link from now on."""
+    def _adopt(self, link: NatsLink) -> None:
+        """Make `link` the current link."""
         self._link, self._parser = link, link.parser
         self.on_info(link)
         self._note_lost()
@@ -456,22 +441,20 @@ class NatsConnection:
         self._up.set()
         self._up = trio.Event()
 
-    # -- what links tell
+    # -- callbacks of links
 
-    def on_info(self, link: Link) -> None:
-        """Note the limits of the server, and the other servers of its cluster."""
+    def on_info(self, link: NatsLink) -> None:
+        """Handle an INFO line, which has the NATS server's payload limit and the other members of
+        its cluster."""
         if link is not self._link:
             return
         self._limit_payload(int(link.info.get("max_payload", DEFAULT_MAX_PAYLOAD)))
         if "connect_urls" in link.info:
             self._discovered = discovered_servers(link.info, link.opened.address)
 
-    def on_answer(self, subscription: Subscription, refusal: str) -> None:
-        """Note whether NATS has a subscription."""
-        self._subscriptions.resolve(subscription, refusal)
-
-    def on_error(self, link: Link, text: str) -> None:
-        """Handle an -ERR line. After most errors other than those of permissions, the server hangs up."""
+    def on_error(self, link: NatsLink, text: str) -> None:
+        """Handle an -ERR line. NATS closes the connection after most errors other than permission
+        violations."""
         if link.retired:
             self._log.debug("the NATS server at %s says: %s", link.opened.address, text)
             return
@@ -482,21 +465,21 @@ class NatsConnection:
             self.refused_publishes += 1
             if refused["subject"] and self.on_refused is not None:
                 self.on_refused(_unquoted(refused["subject"]))
-            self._complaints += 1
+            self._unlogged_refusals += 1
             now = trio.current_time()
-            if now - self._complained_at < COMPLAINT_INTERVAL:
+            if now - self._refusal_logged_at < REFUSAL_LOG_INTERVAL:
                 return
             text += (
                 f"; let the NATS user of this server publish there "
-                f"({self._complaints} such refusals since the last report)"
+                f"({self._unlogged_refusals} such refusals since the last report)"
             )
-            self._complaints, self._complained_at = 0, now
+            self._unlogged_refusals, self._refusal_logged_at = 0, now
         else:
             link.error = text
         self._log.error("NATS says: %s", text)
 
-    def on_end(self, link: Link) -> None:
-        """Note that a link has ended."""
+    def on_end(self, link: NatsLink) -> None:
+        """Handle the end of a link."""
         self._links.remove(link)
         if link.parser is not self._parser:
             self._received += link.parser.messages
@@ -512,7 +495,7 @@ class NatsConnection:
             self.on_lost()
 
     def _note_lost(self) -> None:
-        """The first attempt to connect again has ended: call `on_lost` if that is still to come."""
+        """Call `on_lost` if it was deferred until the end of the first reconnect attempt."""
         self.writer.closed_reason = None
         if self._too_large and self.on_lost is not None:
             self.on_lost()
@@ -524,12 +507,13 @@ class NatsConnection:
         self.writer.max_message = limit if limit > 0 else UNLIMITED_PAYLOAD
 
     async def watch_max_payload(self) -> None:
-        """Notice changes of the maximum payload until cancelled. NATS tells them to new connections only.
+        """Poll `max_payload` until cancelled, because NATS only reports a changed value to new connections.
 
-        Only this task asks: a handshake needs the asyncio loop, which tasks of clients do not have.
+        All checks run in this task, because a handshake needs the asyncio loop, which RPC
+        handlers do not have.
         """
         while True:
-            with trio.move_on_after(LIMIT_INTERVAL):
+            with trio.move_on_after(MAX_PAYLOAD_POLL_INTERVAL):
                 await self._limit_wanted.wait()
             self._limit_wanted = trio.Event()
             await self._ask_max_payload()
@@ -538,8 +522,8 @@ class NatsConnection:
             self._limit_known = trio.Event()
 
     async def check_max_payload(self) -> None:
-        """Ask for the maximum payload again, at most once per second. Needs `watch_max_payload`."""
-        if trio.current_time() - self._limit_asked >= LIMIT_PAUSE:
+        """Refresh `max_payload`, at most once per second. `watch_max_payload` must be running."""
+        if trio.current_time() - self._limit_asked >= MIN_PAYLOAD_CHECK_INTERVAL:
             self._limit_wanted.set()
             await self._limit_known.wait()
 
@@ -555,48 +539,45 @@ class NatsConnection:
         if self.max_payload != before:
             self._log.info("the maximum payload of NATS is now %d bytes, no longer %d", limit, before)
 
-    # -- to another server
+    # -- migration to another NATS server
 
-    async def _leave(self, links: trio.Nursery, link: Link) -> Link | None:
-        """Move to another server, because the one of `link` is about to stop or silent. Returns the link that
-        is used then, or None if it was lost before."""
-        pause = FIRST_PAUSE
-        failure = ""
+    async def _migrate(self, links: trio.Nursery, link: NatsLink) -> NatsLink | None:
+        """Migrate away from a NATS server that is stopping or unresponsive, retrying with backoff.
+
+        Returns the link to use from now on, which is `link` if its server has recovered, or None if the
+        connection was lost first.
+        """
+        backoff = Backoff(FIRST_RECONNECT_DELAY, MAX_MIGRATION_DELAY)
+        logged = False
         while link.is_open:
             if not link.stops and not link.silent:
                 link.leaving = trio.Event()
                 return link
             try:
-                successor = await self._move(links, link)
+                if (successor := await self._try_migration(links, link)) is not None:
+                    return successor
             except NatsConnectError as error:
-                successor = None
-                if not failure:
-                    failure = str(error)
-                    self._log.warning(
-                        "the NATS server at %s %s, and there is no other one yet: %s",
-                        link.opened.address,
-                        _why_left(link),
-                        failure,
-                    )
-            if successor is not None:
-                return successor
-            with trio.move_on_after(pause):
+                if not logged:
+                    logged = True
+                    text = "the NATS server at %s %s, and there is no other one yet: %s"
+                    self._log.warning(text, link.opened.address, _migration_reason(link), error)
+            with trio.move_on_after(backoff.next_delay()):
                 await link.over.wait()
-            pause = min(pause * 2, LONGEST_PAUSE_BEFORE_STOP)
         return None
 
-    async def _move(self, links: trio.Nursery, old: Link) -> Link | None:
-        """Move from one link to a new one; see the module. Returns None if the new one is lost before it is
-        used. Raises NatsConnectError."""
-        # The address of the old server may lead to another one, if it is that of a proxy.
+    async def _try_migration(self, links: trio.Nursery, old: NatsLink) -> NatsLink | None:
+        """Make one attempt to migrate to a new link, in the steps that the module docstring describes.
+
+        Returns the new link, or None if it was lost before it could be used. Raises NatsConnectError.
+        """
+        # Try the old address too, but last: it may belong to a proxy that now leads to another server.
         servers = sorted(self.servers, key=lambda address: address.url == old.opened.address.url)
         opened = await self._open(servers)
-        reason = _why_left(old)
+        reason = _migration_reason(old)
         new = self._begin(links, opened, NatsParser())
         try:
             await self._hand_over(old, new)
-            while new.is_open and await self._request_all(new):
-                pass
+            await self._request_all(new)
             if not new.is_open:
                 return None
             old.retired = True
@@ -616,7 +597,7 @@ class NatsConnection:
             reason,
         )
         if old.is_open and old.silent:
-            links.start_soon(self._await_rest, old)
+            links.start_soon(self._drain_silent_link, old)
             if self.on_lost is not None:
                 self.on_lost()
         elif old.is_open:
@@ -624,90 +605,97 @@ class NatsConnection:
             old.close()
         return new
 
-    async def _await_rest(self, silent: Link) -> None:
-        """Wait for the messages that a silent server has kept, which is back soon or never."""
+    async def _drain_silent_link(self, silent: NatsLink) -> None:
+        """Collect the messages that an unresponsive server has buffered, or report a gap if it
+        does not recover."""
         until = time.time_ns()
         answer = silent.ping()
         await answer.answered.wait()
         if answer.lost:
             reason = f"the NATS server at {silent.opened.address} was silent"
-            self._tell_gap(silent.received_at, until, reason)
+            self._report_gap(silent.received_at, until, reason)
             return
-        # It reads what other NATS servers have sent to it, and knows no end of that.
-        await trio.sleep(PASSAGE_TIMEOUT)
+        # The server is catching up on messages from other NATS servers, and cannot signal when it has
+        # finished.
+        await trio.sleep(ROUTING_TIMEOUT)
         await self._finish([silent], [each.sid for each in self._subscriptions.wanted])
         silent.close()
 
-    async def _hand_over(self, old: Link, new: Link) -> None:
-        """Move the writer when all NATS servers know the subscriptions of the new link."""
-        arrival = _Arrival()
+    async def _hand_over(self, old: NatsLink, new: NatsLink) -> None:
+        """Subscribe on the new link, and switch the send buffer once all NATS servers know the
+        subscriptions."""
+        arrival = _ProbeReceiver()
         subject = f"{self.inboxes}.{secrets.token_hex(11)}"
         passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
 
-        async def passes() -> bool:
-            """Whether a message of the old link arrives at the new one, behind all earlier ones."""
+        async def probe_arrives() -> bool:
+            """Publish a probe on the old link, and return whether it arrives on the new one."""
             arrival.event = trio.Event()
             if old.is_open and not old.silent:
                 old.writer.write(f"PUB {subject} 0\r\n\r\n".encode())
-                with trio.move_on_after(PASSAGE_TIMEOUT):
+                with trio.move_on_after(ROUTING_TIMEOUT):
                     await arrival.event.wait()
             return arrival.event.is_set()
 
         try:
-            while new.is_open and await self._request_all(new):
-                pass
-            if routed := await passes():
-                await trio.sleep(SPREAD_SECONDS)
+            await self._request_all(new)
+            if routed := await probe_arrives():
+                await trio.sleep(PROPAGATION_DELAY)
             self._moving = trio.Event()
-            await self._move_writer(old, new, passes if routed else None)
+            await self._move_writer(old, new, probe_arrives if routed else None)
         finally:
             self.unsubscribe(passage.sid)
 
-    async def _request_all(self, link: Link) -> bool:
-        """Request the subscriptions that a link lacks, and wait for answers. Returns whether any lacked."""
-        pings = []
-        for subscription in self._subscriptions.wanted:
-            if subscription.sid not in link.requested:
+    async def _request_all(self, link: NatsLink) -> None:
+        """Request all subscriptions on a link, including those that are added while NATS responds."""
+        while link.is_open and (
+            missing := [s for s in self._subscriptions.wanted if s.sid not in link.requested]
+        ):
+            for subscription in missing:
                 link.parser.attach(subscription.sid, subscription.sink)
-                pings.append(link.ping(subscription))
-        for ping in pings:
-            await link.wait_answer(ping)
-        return bool(pings)
+            for ping in [link.ping(subscription) for subscription in missing]:
+                await link.wait_answer(ping)
 
-    async def _move_writer(self, old: Link, new: Link, passes: Callable[[], Awaitable[bool]] | None) -> None:
-        """Let the writer continue at the new link, after the old server has processed everything. `passes`
-        waits for what is still on the route to the new server, which later messages would overtake."""
+    async def _move_writer(
+        self, old: NatsLink, new: NatsLink, probe_arrives: Callable[[], Awaitable[bool]] | None
+    ) -> None:
+        """Attach the send buffer to the new link once the old server has processed everything.
+
+        `probe_arrives` waits for messages that are still in transit between the two servers, which later
+        messages could otherwise overtake.
+        """
         if old.is_open:
             old.opened.stream.replace_output(SendBuffer(self._turn))
         if not old.silent:
             await old.wait_answer(old.ping())
-        if passes is not None:
-            await passes()
+        if probe_arrives is not None:
+            await probe_arrives()
         link = new if new.is_open else old
         if link.is_open:
             link.opened.stream.replace_output(self.writer)
         else:
             self.writer.close()
 
-    async def _ask_again(self, link: Link) -> None:
+    async def _retry_subscriptions(self, link: NatsLink) -> None:
         """Retry refused subscriptions until NATS accepts them."""
-        await link.ping().answered.wait()  # after the answers to the requests for all subscriptions
+        await link.ping().answered.wait()  # the PONG follows the responses to all subscriptions
         self._end_gap()
-        pause = FIRST_RETRY
+        backoff = Backoff(FIRST_RESUBSCRIBE_DELAY, MAX_RESUBSCRIBE_DELAY)
+        delay = backoff.next_delay()
         while True:
-            with trio.move_on_after(pause) as waiting:
-                await self._subscriptions.wait_news()
+            with trio.move_on_after(delay) as waiting:
+                await self._subscriptions.wait_changed()
             if not waiting.cancelled_caught:
-                pause = FIRST_RETRY
-                await trio.sleep(pause)  # one cause refuses many, logged in one line
+                backoff.reset()
+                await trio.sleep(backoff.next_delay())  # collect refusals with one cause into one log line
             self._subscriptions.report()
-            asked = [link.ping(each) for each in self._subscriptions.longest_missing(RETRIES_AT_ONCE)]
+            asked = [link.ping(each) for each in self._subscriptions.longest_missing(RESUBSCRIBE_BATCH_SIZE)]
             for ping in asked:
                 await ping.answered.wait()
-            pause = min(pause * 2, LONGEST_RETRY) if asked else math.inf
+            delay = backoff.next_delay() if asked else math.inf
 
     def _end_gap(self) -> None:
-        """Report that messages may be missing, if the connection was lost and is complete again."""
+        """Report a delivery gap if the subscriptions have just been restored after a lost connection."""
         link, lost = self._link, self._lost
         if link is None or lost is None:
             return
@@ -720,10 +708,10 @@ class NatsConnection:
         else:
             reason = "the connection to NATS was lost"
         reason += f" ({lost.error})" if lost.error else ""
-        self._tell_gap(lost.received_at, time.time_ns(), reason)
+        self._report_gap(lost.received_at, time.time_ns(), reason)
 
-    def _tell_gap(self, since: int, until: int, reason: str) -> None:
-        """Report that messages may be missing, if not only servers use the subjects here."""
+    def _report_gap(self, since: int, until: int, reason: str) -> None:
+        """Call `on_gap`, unless this connection only subscribes to the cluster's internal subjects."""
         own = self.inboxes.rpartition(".")[0] + "."
         if self.on_gap is not None and any(
             not each.subject.startswith(own) for each in self._subscriptions.wanted
@@ -731,8 +719,8 @@ class NatsConnection:
             self.on_gap(Gap(since, until, reason))
 
 
-class _Arrival:
-    """Waits for a message."""
+class _ProbeReceiver:
+    """A sink owner that sets `event` when the probe message of a migration arrives."""
 
     def __init__(self) -> None:
         self.event = trio.Event()
@@ -742,18 +730,13 @@ class _Arrival:
         self.event.set()
 
 
-def _why_left(link: Link) -> str:
+def _migration_reason(link: NatsLink) -> str:
     return "is about to stop" if link.stops else "does not answer"
 
 
 def _unquoted(subject: str) -> str:
-    """Return a subject that NATS has quoted as Go does, which is how Python quotes, too."""
+    """Unquote a subject from a NATS error. Go's string quoting is compatible with Python's."""
     try:
         return str(ast.literal_eval(subject))
     except (SyntaxError, ValueError):
         return subject
-
-
-def _silent(consequence: str = "") -> str:
-    text = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
-    return f"{text}: {consequence}" if consequence else text

@@ -1,7 +1,7 @@
-"""Reads credentials files of NATS: a JWT, and the seed of the NKey that signs for it.
+"""Reads NATS credentials files, which contain a JWT and the seed of the NKey that signs for it.
 
-People save these files with Windows line endings, trailing blanks or a byte order mark.
-nats-py would take such bytes for a part of the key. So the file is read here, and nats-py gets a clean text.
+These files often have Windows line endings, trailing whitespace or a byte order mark, which nats-py would
+treat as part of the key. They are therefore parsed here and passed to nats-py in normalized form.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _JWT, _SEED = "NATS USER JWT", "USER NKEY SEED"
 
 
 class CredentialsError(ValueError):
-    """A credentials file cannot be used. The text names the file and the reason."""
+    """A credentials file is unreadable or invalid."""
 
 
 def read_credentials(path: str) -> RawCredentials:

@@ -1,7 +1,7 @@
-"""Remembers when plain NATS messages may have been lost on their way to this server.
+"""Tracks the periods in which plain NATS messages may have been lost on their way to this server.
 
-NATS delivers at most once. It keeps nothing for a connection that was lost, and it closes connections that
-do not read. Publishers that wait for acks notice that. Others do not, so the server has to say it.
+NATS delivers at most once: it buffers nothing for a lost connection, and it disconnects slow consumers. Only
+publishers that wait for acks notice such a loss, so the server has to report it.
 
 Tests: tests/net/nats/test_nats_move.py, tests/broker/cluster/test_nats_paths.py.
 """
@@ -13,7 +13,7 @@ import time
 from dataclasses import dataclass
 from datetime import datetime, timezone
 
-# How long a gap is shown as a problem.
+# How long a gap is reported as a health problem after it has ended.
 SHOWN_SECONDS = 900
 
 logger = logging.getLogger("liftbridge.nats")
@@ -21,7 +21,7 @@ logger = logging.getLogger("liftbridge.nats")
 
 @dataclass(frozen=True)
 class Gap:
-    """A time (ns since the epoch) from which messages may be missing, and why NATS did not deliver them."""
+    """A period in which messages from NATS may have been lost. Times are in ns since the epoch."""
 
     begin: int
     end: int
@@ -35,14 +35,14 @@ class Gap:
 
 
 class Gaps:
-    """The gaps of a server: how many there were since the start, and the last one."""
+    """The number of delivery gaps since the server started, and the most recent one."""
 
     def __init__(self) -> None:
         self.count = 0
         self.last: Gap | None = None
 
     def add(self, gap: Gap) -> None:
-        """Note and log a gap."""
+        """Record and log a gap."""
         self.count += 1
         self.last = gap
         logger.warning("%s; publishers that wait for acks know which of theirs", gap)

@@ -1,15 +1,15 @@
-"""One connection to one NATS server, from the end of its handshake to its end.
+"""A link: one TCP connection to one NATS server, after its handshake.
 
-A `NatsConnection` has one link, and two while it moves from one NATS server to another (`connection.py`). The
-reader parses in C. A PING follows what has to be confirmed, and its PONG comes after everything that NATS has
-sent before.
+A `NatsConnection` has one link, or two while it migrates between NATS servers (`connection.py`). Incoming
+data is parsed in C. NATS processes commands in order, so a command is confirmed by sending a PING after it
+and waiting for the PONG.
 
 Invariants:
-* `pings` has an entry for each PING, in order, so that each PONG finds its own.
-* When the send buffer is taken away, this link still sends what was written before. What is written later
-  waits for the next link.
-* A silent server is left for another one long before it is given up. It may be back, with messages that it
-  has kept.
+* `pings` has one entry for each outstanding PING, in order, so each PONG matches the first entry.
+* When the send buffer is detached, this link still sends what was written earlier. Later writes wait for the
+  next link.
+* The connection migrates away from an unresponsive server long before this link is closed, because the server
+  may still recover and deliver buffered messages.
 """
 
 from __future__ import annotations
@@ -21,48 +21,50 @@ import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import trio
 
 from liftbridge.native._wire import NatsParser, ProtocolError
-from liftbridge.net.nats.subscriptions import Ping, Subscription
-from liftbridge.net.nats.transport import OpenConnection
+from liftbridge.net.nats.subscriptions import NatsSubscription, PendingPing, SubscriptionTable
+from liftbridge.net.nats.transport import EstablishedConnection
 from liftbridge.net.sockets import SendBuffer
 
-if TYPE_CHECKING:
-    from liftbridge.net.nats.connection import NatsConnection
-
-FLUSH_TIMEOUT = 10.0  # without data from the server
-# The numbers of unanswered PINGs after which a link is left, and after which it is over.
+FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
+# How many unanswered PINGs trigger a migration, and how many close the link.
 SILENT_PINGS = 2
 LOST_PINGS = 12
 READ_BYTES = 512 * 1024
 
 
-class Link:
-    """See the module. `run` is the task that owns it.
+class NatsLinkOwner(Protocol):
+    """The callbacks through which a link reports to its `NatsConnection`, which documents them."""
 
-    Arguments:
-        parser: has the sinks.
+    pace: Callable[[], Awaitable[None] | None] | None
+
+    def on_info(self, link: NatsLink) -> None: ...
+    def on_error(self, link: NatsLink, text: str) -> None: ...
+    def on_end(self, link: NatsLink) -> None: ...
+
+
+class NatsLink:
+    """One TCP connection to a NATS server. The task `run` owns it.
 
     Attributes:
-        is_open: whether the link is usable.
-        over: set when it is not any more.
-        leaving: set when the server says that it is about to stop, when it is silent, and at the end of the
-            link.
-        retired: whether another link has taken over. Then errors do not matter any more.
+        over: set when the link has closed.
+        leaving: set when the server announces its shutdown or stops responding, and when the link closes.
+        retired: whether another link has replaced this one, after which errors are ignored.
         error: why the link has ended.
-        requested: the ids of subscriptions that were requested here.
-        received_at: when the server has last sent something, ns since the epoch.
+        requested: the ids of the subscriptions that were requested on this link.
+        received_at: when data last arrived, in ns since the epoch.
     """
 
     def __init__(
         self,
-        owner: NatsConnection,
-        opened: OpenConnection,
+        owner: NatsLinkOwner,
+        opened: EstablishedConnection,
         parser: NatsParser,
-        *,
+        subscriptions: SubscriptionTable,
         log: logging.Logger,
         ping_interval: float,
     ) -> None:
@@ -74,13 +76,14 @@ class Link:
         self.retired = False
         self.error = ""
         self.received_at = time.time_ns()
-        self.pings: deque[Ping] = deque()  # without a PONG, the oldest first
+        self.pings: deque[PendingPing] = deque()  # outstanding PINGs, oldest first
         self.requested: set[int] = set()
         self._owner = owner
+        self._subscriptions = subscriptions
         self._log = log
         self._ping_interval = ping_interval
         self._last_received = trio.current_time()
-        self._unanswered = 0  # PINGs since then, each with time for an answer
+        self._unanswered = 0  # PINGs that have timed out since data last arrived
         self._pause: Awaitable[None] | None = None  # awaited before the next read
         self._pacing = False
         self._scope = trio.CancelScope()
@@ -95,24 +98,24 @@ class Link:
 
     @property
     def info(self) -> dict[str, Any]:
-        """What the server says about itself."""
+        """The fields of the NATS server's INFO lines."""
         return self.opened.server_info
 
     @property
     def stops(self) -> bool:
-        """Whether the server is about to stop."""
+        """Whether the NATS server is in lame duck mode, and so about to stop."""
         return bool(self.info.get("ldm"))
 
     @property
     def silent(self) -> bool:
-        """Whether the server does not answer any more."""
+        """Whether the NATS server has stopped responding to PINGs."""
         return self._unanswered >= SILENT_PINGS
 
     # -- requests
 
-    def ping(self, subscription: Subscription | None = None) -> Ping:
-        """Request a subscription, or only a confirmation that NATS has processed everything so far."""
-        ping = Ping(subscription, lost=not self.is_open)
+    def ping(self, subscription: NatsSubscription | None = None) -> PendingPing:
+        """Send a PING, whose PONG confirms all earlier commands. Request `subscription` first, if given."""
+        ping = PendingPing(subscription, lost=not self.is_open)
         if ping.lost:
             ping.answered.set()
             return ping
@@ -128,10 +131,10 @@ class Link:
         if self.is_open:
             self.writer.write(b"".join(b"UNSUB %d\r\n" % sid for sid in sids))
 
-    async def wait_answer(self, ping: Ping) -> None:
+    async def wait_answer(self, ping: PendingPing) -> None:
         """Wait for a PONG, for the end of the link, or until the server is silent for FLUSH_TIMEOUT.
 
-        All messages that NATS has sent before arrive before the PONG. Reading them may take longer.
+        The total wait can exceed the timeout, because all earlier messages have to be read before the PONG.
         """
         while not ping.answered.is_set():
             since = trio.current_time()
@@ -141,7 +144,6 @@ class Link:
                 return
 
     def close(self) -> None:
-        """End the link."""
         self._scope.cancel()
 
     # -- the task
@@ -178,7 +180,7 @@ class Link:
         self._parse()  # data that came with the handshake
         while await self.opened.stream.read(self._on_received):
             assert self._pause is not None, "the reader stops only for a pause"
-            # While this side does not read, silence says nothing about the server.
+            # While reading is paused, a lack of data does not mean that the server is unresponsive.
             self._pacing = True
             await self._pause
             self._pacing = False
@@ -186,7 +188,7 @@ class Link:
             self._last_received = trio.current_time()
 
     def _on_received(self, data: memoryview) -> bool:
-        """Handle data from the server. Returns whether to continue at once."""
+        """Handle data from the NATS server, and return whether reading may continue without a pause."""
         self.parser.feed(data)
         self._last_received = trio.current_time()
         self._unanswered = 0
@@ -209,7 +211,7 @@ class Link:
             if self.pings:
                 ping = self.pings.popleft()
                 if ping.subscription is not None:
-                    self._owner.on_answer(ping.subscription, ping.refusal)
+                    self._subscriptions.resolve(ping.subscription, ping.refusal)
                 ping.answered.set()
         elif verb == b"-ERR":
             self._owner.on_error(self, line[4:].decode("utf-8", "replace").strip().strip("'"))
@@ -225,12 +227,15 @@ class Link:
             raise ProtocolError(f"not the NATS protocol: {line[:80]!r}")
 
     async def _keep_alive(self) -> None:
-        """Count unanswered PINGs, not seconds: if this process stood still, NATS was not silent."""
+        """Send PINGs and count the unanswered ones.
+
+        Counting PINGs rather than seconds avoids blaming NATS for time in which this process was suspended.
+        """
         asked = -math.inf
         while True:
             await trio.sleep(self._ping_interval)
             if self._pacing and self.opened.stream.error is not None:
-                raise self.opened.stream.error  # of a write; the reader would only see it after its pause
+                raise self.opened.stream.error  # a write error, which the paused reader cannot see
             if self._last_received < asked and not self._pacing:
                 self._unanswered += 1
                 if self._unanswered == LOST_PINGS:

@@ -1,12 +1,11 @@
 """Logs outages of NATS: one line for all connections of a server.
 
-A server has several connections, and each tries several times per second at first. The log has a line when
-the outage begins, and when its cause changes.
+A server has several connections, each of which initially retries several times per second. An outage is
+logged only when it begins and when its cause changes.
 
 Invariants:
 * The first failure is logged at once.
-* Alternating causes do not fill the log: after each line, the next one waits twice as long, up to a minute.
-  The last line then has the cause at that time.
+* Alternating causes do not flood the log: the minimum interval between lines doubles, up to a minute.
 
 Tests: tests/system/server/test_server_lifecycle.py.
 """
@@ -18,34 +17,36 @@ from collections.abc import Collection
 
 import trio
 
-# Seconds.
-FIRST_SILENCE = 0.5
-LONGEST_SILENCE = 60.0
+from liftbridge.util.backoff import Backoff
+
+# The backoff between log lines, in seconds.
+FIRST_LOG_INTERVAL = 0.5
+MAX_LOG_INTERVAL = 60.0
 
 logger = logging.getLogger("liftbridge.nats")
 
 
-class Outage:
-    """An outage of NATS, as several connections see it. See the module."""
+class OutageLogger:
+    """A rate-limited logger for failed NATS connection attempts, shared by several connections."""
 
     def __init__(self) -> None:
         self._waiting: set[object] = set()
         self._cause: frozenset[str] = frozenset()
         self._silent_until = 0.0
-        self._silence = FIRST_SILENCE
+        self._backoff = Backoff(FIRST_LOG_INTERVAL, MAX_LOG_INTERVAL)
 
     def failed(self, connection: object, failures: Collection[str]) -> None:
-        """No connection could be made. `failures` has the reason for each server."""
+        """Record a failed connection attempt. `failures` has the reason for each NATS server."""
         now = trio.current_time()
         if not self._waiting:
-            self._cause, self._silent_until, self._silence = frozenset(), now, FIRST_SILENCE
+            self._cause, self._silent_until = frozenset(), now
+            self._backoff.reset()
         self._waiting.add(connection)
         cause = frozenset(failures)  # connections may try the servers in different orders
         if cause != self._cause and now >= self._silent_until:
-            self._cause, self._silent_until = cause, now + self._silence
-            self._silence = min(self._silence * 2, LONGEST_SILENCE)
+            self._cause, self._silent_until = cause, now + self._backoff.next_delay()
             logger.warning("no NATS yet, trying again: %s", "; ".join(failures))
 
     def over(self, connection: object) -> None:
-        """A connection has been made, or is closed."""
+        """Record that a connection is no longer failing."""
         self._waiting.discard(connection)

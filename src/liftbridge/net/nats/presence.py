@@ -1,15 +1,14 @@
-"""Finds out whether anybody else listens on a subject, without waiting for an answer.
+"""Detects whether anyone else subscribes to a subject, without waiting for a reply to time out.
 
-NATS reports at once that a request has no subscribers. A server that listens there itself would never learn
-that, so this uses a connection of its own, on which NATS sends nothing back to the sender (`echo`). It
-subscribes before it asks. Of several connections that do the same on one NATS server, at most one is told
-that it is the only one, whatever the timing: for any two, the one that asks later finds the subscription of
-the other.
+NATS sends an immediate "no responders" status for a request without subscribers. A server that subscribes to
+the subject itself would never get that status, so the probe uses a separate connection with `echo` disabled.
+It subscribes before it sends the request. If several probes run on one NATS server, at most one finds itself
+alone, because of any two the later request sees the other's subscription.
 
 In a NATS cluster this holds once the servers know each other's subscriptions.
 
-Invariant: nobody else can forge the report. It comes before the PONG of a PING that was sent with the
-request, and on a subject that nobody knew before.
+Invariant: the status cannot be forged. It must arrive on a random inbox, and before the PONG for a PING that
+was sent together with the request.
 """
 
 from __future__ import annotations
@@ -21,26 +20,27 @@ import trio
 
 from liftbridge.native._wire import CollectingSink, NatsParser, ProtocolError
 from liftbridge.net.nats.connection import NatsConnection
-from liftbridge.net.nats.transport import NatsConnectError, OpenConnection, open_connection
+from liftbridge.net.nats.transport import EstablishedConnection, NatsConnectError, open_connection
 
-TIMEOUT_SECONDS = 5.0
-_HELD = 1  # the id of the subscription that is kept; questions use the following ones
+PROBE_TIMEOUT = 5.0
+_HELD = 1  # the id of the subscription from `hold`; reply inboxes use higher ids
 
 
 class Presence:
-    """A connection that asks whether it is alone on a subject. Use `async with`.
+    """A separate NATS connection that checks whether it is the only subscriber of a subject. Use
+    `async with`.
 
     Arguments:
-        connection: its servers and credentials are used.
-        subject: a subscription to it is held from `hold` to `release`.
-        inboxes: the subject below which reports arrive.
+        connection: provides the NATS addresses and credentials.
+        subject: the subject that is subscribed from `hold` until `release`.
+        inboxes: the prefix of the reply inboxes.
     """
 
     def __init__(self, connection: NatsConnection, *, subject: str, inboxes: str) -> None:
         self._connection = connection
         self._subject = subject
         self._inboxes = inboxes
-        self._opened: OpenConnection | None = None
+        self._opened: EstablishedConnection | None = None
         self._parser = NatsParser()
         self._last = _HELD
 
@@ -56,13 +56,15 @@ class Presence:
         return self._opened is not None and bool(self._opened.server_info.get("cluster"))
 
     async def hold(self) -> bool | None:
-        """Subscribe to the subject, and return whether nobody else listens there. None if NATS does not say
-        so: there is no connection, or it is not permitted."""
+        """Subscribe to the subject, and return whether there is no other subscriber.
+
+        Returns None if that is unknown, because NATS is unreachable or denies the request.
+        """
         request = f"SUB {self._subject} {_HELD}\r\n"
         return await self._ask(self._subject, b"", request)
 
     async def is_alone_on(self, subject: str, payload: bytes) -> bool | None:
-        """Publish a message, and return whether nobody has received it. None if NATS does not say so."""
+        """Publish a message, and return whether it had no subscribers, or None if that is unknown."""
         return await self._ask(subject, payload, "")
 
     async def release(self) -> None:
@@ -76,10 +78,10 @@ class Presence:
         sink = CollectingSink(self)
         inbox = f"{self._inboxes}{secrets.token_hex(16)}"
         head = f"{before}SUB {inbox} {self._last}\r\nPUB {subject} {inbox} {len(payload)}\r\n"
-        # In one piece, so that nobody can receive the request before NATS has answered the PING.
+        # Send this in one write, so that nobody can receive the request before NATS has answered the PING.
         request = head.encode() + payload + f"\r\nUNSUB {self._last}\r\nPING\r\n".encode()
         answered = False
-        with trio.move_on_after(TIMEOUT_SECONDS):
+        with trio.move_on_after(PROBE_TIMEOUT):
             try:
                 opened = self._opened or await self._open()
                 self._parser.attach(self._last, sink)
@@ -93,17 +95,17 @@ class Presence:
         self._parser.detach(self._last)
         return bool(sink.take())
 
-    async def _open(self) -> OpenConnection:
+    async def _open(self) -> EstablishedConnection:
         known = self._connection
         opened = await open_connection(
-            known.servers, f"{known._name}.presence", known._credentials, TIMEOUT_SECONDS, echo=False
+            known.servers, f"{known._name}.presence", known._credentials, PROBE_TIMEOUT, echo=False
         )
         self._opened = opened
         self._parser = NatsParser()
         self._parser.feed(opened.early)
         return opened
 
-    async def _wait_pong(self, opened: OpenConnection) -> bool:
+    async def _wait_pong(self, opened: EstablishedConnection) -> bool:
         """Wait for the answer to a PING. Returns whether NATS has accepted everything before it."""
         accepted = True
         while True:
@@ -120,7 +122,7 @@ class Presence:
             self._parser.feed(data)
 
     def on_messages(self) -> None:
-        """Messages stay in their sink. The parser calls this."""
+        """Ignore the parser's notification, because `_ask` takes the messages from the sink."""
 
     def _close(self) -> None:
         opened, self._opened = self._opened, None

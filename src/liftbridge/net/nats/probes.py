@@ -1,7 +1,7 @@
-"""Short connections to NATS that find out what an open one cannot tell.
+"""Short-lived NATS connections that obtain information which an established connection cannot.
 
-nats-server tells its limits to new connections only, and a login decides what a connection may do. Each probe
-connects, asks one question and closes.
+nats-server reports its limits only to new connections, and permissions depend on the login. Each probe
+connects, makes one check and disconnects.
 """
 
 from __future__ import annotations
@@ -14,18 +14,21 @@ from urllib.parse import urlsplit
 import trio
 
 from liftbridge.net.nats.transport import (
+    EstablishedConnection,
     NatsAddress,
     NatsConnectError,
     NatsCredentials,
-    OpenConnection,
     open_connection,
 )
 
-TIMEOUT_SECONDS = 5.0
+PROBE_TIMEOUT = 5.0
 
 
-async def read_max_payload(known: OpenConnection, name: str, credentials: NatsCredentials) -> int | None:
-    """Return the maximum payload of the server of a connection. None if it does not answer.
+async def read_max_payload(
+    known: EstablishedConnection, name: str, credentials: NatsCredentials
+) -> int | None:
+    """Return the current `max_payload` of the NATS server behind a connection, or None if it does
+    not respond.
 
     The limit of a user or an account can be lower than that of the server, so this needs a login.
     """
@@ -34,7 +37,7 @@ async def read_max_payload(known: OpenConnection, name: str, credentials: NatsCr
         return None
     info, received = probed
     if info.get("server_id") != known.server_info.get("server_id"):
-        return None  # the address is that of several servers
+        return None  # the address is load-balanced, and another server has responded
     limit = info.get("max_payload")
     for line in received.split(b"\r\n")[:-1]:
         if line.startswith(b"INFO "):  # the limit of the user comes after the login
@@ -42,41 +45,45 @@ async def read_max_payload(known: OpenConnection, name: str, credentials: NatsCr
     return int(limit) if limit is not None else None
 
 
-async def anybody_may_publish(known: OpenConnection, credentials: NatsCredentials, subject: str) -> bool:
-    """Whether a NATS server permits a client without a login to publish on a subject.
+async def anybody_may_publish(
+    known: EstablishedConnection, credentials: NatsCredentials, subject: str
+) -> bool:
+    """Check whether a NATS server lets a client publish to a subject without logging in.
 
-    A server that authorizes its clients is fooled by whoever can publish to its subjects on NATS. Only the
-    case without any login can be seen from here: what other users of NATS may do is known to NATS alone.
+    Anyone who can publish to liftbridge's subjects on NATS bypasses its authorization. Only anonymous access
+    can be checked from here, because the permissions of other NATS users are not visible.
 
-    An empty message is published there, so the subject should have no subscribers. A server that requires a
-    login is not tried, because it would log a failure.
+    An empty message is published, so the subject should have no subscribers. A server that requires a login
+    is not tried, because it would log a failure.
 
     Arguments:
-        known: a connection to the server.
-        credentials: only their CAs for TLS are used.
+        known: an open connection to the NATS server.
+        credentials: only the TLS context is used.
     """
     if known.wants_login:
         return False
     parts = urlsplit(known.address.url)
     bare = replace(known.address, url=f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}")
-    stranger = NatsCredentials(tls=credentials.tls)
-    probed = await _probe(bare, "LIFT.check", stranger, f"PUB {subject} 0\r\n\r\n".encode())
+    anonymous = NatsCredentials(tls=credentials.tls)
+    probed = await _probe(bare, "LIFT.check", anonymous, f"PUB {subject} 0\r\n\r\n".encode())
     return probed is not None and b"PONG" in probed[1] and b"-ERR" not in probed[1]
 
 
 async def _probe(
     address: NatsAddress, name: str, credentials: NatsCredentials, commands: bytes
 ) -> tuple[dict[str, Any], bytes] | None:
-    """Connect, send commands, and return the server's INFO and what it said up to its answer to a PING. None
-    if there is no connection, or it breaks."""
+    """Connect and send `commands` followed by a PING.
+
+    Returns the server's INFO and everything that it sent up to the PONG, or None if the connection failed.
+    """
     try:
-        opened = await open_connection([address], name, credentials, TIMEOUT_SECONDS)
+        opened = await open_connection([address], name, credentials, PROBE_TIMEOUT)
     except NatsConnectError:
         return None
     received = opened.early
     opened.stream.output.write(commands + b"PING\r\n")
     try:
-        with trio.move_on_after(TIMEOUT_SECONDS):
+        with trio.move_on_after(PROBE_TIMEOUT):
             while b"PONG" not in received and (data := await opened.stream.receive()):
                 received += data
     except OSError:

@@ -1,8 +1,8 @@
-"""The subscriptions of one NATS connection: which of them NATS has, and why it refuses the others.
+"""Tracks which subscriptions of a connection NATS has accepted, and why it refuses the others.
 
-NATS can refuse a subscription. It can also end one later, when its permissions are reloaded or the connection
-is replaced. It reports this in an `-ERR` line, and the connection stays open. Whoever ignores that line
-appears to work and receives nothing.
+NATS can refuse a subscription. It can also revoke one later, when its permissions are reloaded or the
+connection is replaced. It reports both in an `-ERR` line and keeps the connection open, so a client that
+ignores the line appears to work but receives nothing.
 
 The behaviour of nats-server 2.15, and its consequences:
 
@@ -15,9 +15,8 @@ The behaviour of nats-server 2.15, and its consequences:
 * A reload that removes the user, or moves it to another account, closes the connection. So does the end of
   lame duck mode. The next connection requests all subscriptions.
 
-Messages that are published while NATS lacks a subscription are lost for it, because NATS delivers at most
-once. NATS also accepts a wildcard subscription of which a part is denied. It then omits that part without an
-error.
+Messages that are published while NATS lacks a subscription are lost, because NATS delivers at most once. If
+part of a wildcard subscription is denied, NATS accepts the subscription and silently omits that part.
 
 Invariants:
 * Only `resolve` changes whether NATS has a subscription.
@@ -36,8 +35,8 @@ import trio
 
 from liftbridge.native._wire import Sink
 
-# Maximum number of subscriptions in one log line, which counts the others.
-NAMED = 5
+# A log line names at most this many subscriptions, and gives only a count of the rest.
+MAX_LOGGED_SUBJECTS = 5
 
 _REVOKED = re.compile(
     r'(?P<reason>permissions violation for subscription to .*) \(sid "(?P<sid>\d+)"\)', re.IGNORECASE
@@ -54,11 +53,11 @@ _ADVICE = {  # the first match applies
 
 
 @dataclass(eq=False)
-class Subscription:
-    """A requested subscription.
+class NatsSubscription:
+    """A NATS subscription that this server wants to have.
 
-    `refusal` is the last answer of NATS: the reason why it refuses the subscription, or "" if it has accepted
-        it. It is None before the first answer.
+    `refusal` is the reason why NATS last refused it, "" if NATS has accepted it, and None before
+    the first response.
     """
 
     sid: int
@@ -70,65 +69,66 @@ class Subscription:
 
     @property
     def command(self) -> bytes:
-        """The command that requests it from NATS."""
+        """The SUB command for this subscription."""
         return f"SUB {self.subject} {self.queue} {self.sid}\r\n".encode()
 
 
 @dataclass(eq=False)
-class Ping:
-    """A PING without its PONG, and the subscription that was requested before it.
+class PendingPing:
+    """An outstanding PING, and the subscription whose SUB command it confirms, if any.
 
     `answered` is set by the PONG or by the end of the connection, which also sets `lost`.
     """
 
-    subscription: Subscription | None = None
+    subscription: NatsSubscription | None = None
     refusal: str = ""
     answered: trio.Event = field(default_factory=trio.Event)
     lost: bool = False
 
 
-class Subscriptions:
-    """See the module. `refusals` counts refused and revoked subscriptions. Retries do not count."""
+class SubscriptionTable:
+    """The subscriptions of one NATS connection. `refusals` counts refusals and revocations, but
+    not retries."""
 
     def __init__(self, log: logging.Logger) -> None:
         self.refusals = 0
         self._log = log
         self._last_sid = 0
-        self._wanted: dict[int, Subscription] = {}
-        self._missing: dict[int, Subscription] = {}  # the last refused one is the last
-        self._changed: list[tuple[Subscription, str]] = []  # not logged yet
-        self._news = trio.Event()
+        self._wanted: dict[int, NatsSubscription] = {}
+        self._missing: dict[int, NatsSubscription] = {}  # ordered by the time of the last refusal
+        self._changed: list[tuple[NatsSubscription, str]] = []  # not logged yet
+        self._wakeup = trio.Event()
 
     @property
-    def wanted(self) -> list[Subscription]:
+    def wanted(self) -> list[NatsSubscription]:
         """All subscriptions that have not ended."""
         return list(self._wanted.values())
 
     @property
     def missing(self) -> dict[str, str]:
-        """The reasons for missing subscriptions, by subject."""
+        """The subjects that NATS refuses, with its reasons."""
         return {each.subject: each.refusal or "" for each in self._missing.values()}
 
-    def longest_missing(self, count: int) -> list[Subscription]:
+    def longest_missing(self, count: int) -> list[NatsSubscription]:
         """Return the missing subscriptions whose last refusal is the oldest."""
         return list(islice(self._missing.values(), count))
 
     def add(
         self, subject: str, queue: str, sink: Sink, on_change: Callable[[str], None] | None
-    ) -> Subscription:
+    ) -> NatsSubscription:
         """Return a new subscription with an unused id."""
         self._last_sid += 1
-        subscription = Subscription(self._last_sid, subject, queue, sink, on_change)
+        subscription = NatsSubscription(self._last_sid, subject, queue, sink, on_change)
         self._wanted[subscription.sid] = subscription
         return subscription
 
     def remove(self, sid: int) -> None:
-        """End a subscription, unless it has ended."""
+        """Forget a subscription, if it is still registered."""
         self._wanted.pop(sid, None)
         self._missing.pop(sid, None)
 
-    def resolve(self, subscription: Subscription, refusal: str) -> None:
-        """Record the answer of NATS: it has accepted a subscription, or refuses it with a reason."""
+    def resolve(self, subscription: NatsSubscription, refusal: str) -> None:
+        """Record the response to a subscription: the reason for a refusal, or "" if NATS has accepted it."""
         sid, before = subscription.sid, subscription.refusal
         if sid not in self._wanted:
             return
@@ -142,11 +142,11 @@ class Subscriptions:
             self.refusals += 1
         if refusal or before:
             self._changed.append((subscription, refusal))
-            self._news.set()
+            self._wakeup.set()
         if subscription.on_change is not None:
             subscription.on_change(refusal)
 
-    def on_error(self, text: str, asked: Ping | None) -> bool:
+    def on_error(self, text: str, asked: PendingPing | None) -> bool:
         """Handle an `-ERR` line. `asked` is the first unanswered PING. Returns False if the error does not
         concern a subscription."""
         revoked = _REVOKED.fullmatch(text)
@@ -162,29 +162,31 @@ class Subscriptions:
         asked.refusal = _explain(text)
         return True
 
-    async def wait_news(self) -> None:
+    async def wait_changed(self) -> None:
         """Wait until NATS has refused a subscription, or accepted one that it had refused."""
-        await self._news.wait()
+        await self._wakeup.wait()
 
     def report(self) -> None:
         """Log the changes: a line for all refused subscriptions, and one for all that NATS accepted again."""
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         changed, self._changed = self._changed, []
         changed = [(each, refusal) for each, refusal in changed if each.sid in self._wanted]
         refused = [f"{each.subject!r}: {refusal}" for each, refusal in changed if refusal]
         taken = [repr(each.subject) for each, refusal in changed if not refusal]
         if refused:
-            self._log.error("NATS does not deliver %s; asking again until it does", _some(refused, "; "))
+            self._log.error(
+                "NATS does not deliver %s; asking again until it does", _join_limited(refused, "; ")
+            )
         if taken:
-            self._log.info("NATS delivers again: %s", _some(taken, ", "))
+            self._log.info("NATS delivers again: %s", _join_limited(taken, ", "))
 
 
 def _explain(text: str) -> str:
-    """Return the text of NATS with the remedy."""
+    """Append advice to an error message from NATS."""
     advice = next((advice for words, advice in _ADVICE.items() if words in text.lower()), "")
     return f"{text}; {advice}"
 
 
-def _some(texts: list[str], separator: str) -> str:
-    more = len(texts) - NAMED
-    return separator.join(texts[:NAMED]) + (f"{separator}and {more} more" if more > 0 else "")
+def _join_limited(texts: list[str], separator: str) -> str:
+    more = len(texts) - MAX_LOGGED_SUBJECTS
+    return separator.join(texts[:MAX_LOGGED_SUBJECTS]) + (f"{separator}and {more} more" if more > 0 else "")

@@ -3,17 +3,18 @@
 nats-py implements the handshake: INFO, TLS, user and password, tokens, NKeys and JWT credentials. After it,
 the connection is a stream of bytes, which the data path has to read in C, in large pieces, without a task or
 an object per message. So nats-py runs only for the handshake, through the bridge to asyncio. Its transport is
-replaced by one of ours, and its read loop, pinger and flusher do nothing. `open_connection` returns
-the connection, and the information that the server has sent.
+replaced by one of ours, and its read loop, pinger and flusher do nothing. `open_connection` returns the
+connection, together with the NATS server's INFO.
 
 Invariants:
 * When `open_connection` returns or raises, no asyncio task of nats-py is left.
-* If TLS is requested, nothing is sent in clear text, above all no password, even if somebody on the way has
-  removed the server's offer of TLS.
+* If TLS is requested, nothing is sent in clear text, in particular no password, even if an attacker on the
+  network has removed the server's offer of TLS.
 * Bytes that arrived in clear text are never treated as TLS data. If there are any when TLS begins, the
   connection ends.
 * nats-py never sees a URL with a password, so its error messages cannot reveal one.
-* An error says in words why a server cannot be used (`_why`), never just by a type or an empty text.
+* Every error describes why a server is unusable (`_describe_error`); it is never empty if the cause has a
+message.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
 
 MAX_INFO_BYTES = 1 << 20
-MAX_WORDS_BYTES = 500
-NEXT_SERVER_SECONDS = 1.0
+MAX_ERROR_BYTES = 500
+NEXT_SERVER_DELAY = 1.0
 
 _CLOSED = "the server closed the connection during the handshake"
 _CLOSED_AFTER_TLS = (
@@ -64,7 +65,7 @@ class NatsConnectError(Exception):
 
 @dataclass(frozen=True)
 class NatsCredentials:
-    """The login for NATS. Empty strings are not used.
+    """The credentials and TLS settings for NATS. An empty string means that a value is not set.
 
     `credentials` is the path of a credentials file (JWT and NKey seed). If nothing is set here, the user and
     password or the token in the server's URL (percent-encoded) are used. With `tls`, only servers that offer
@@ -91,11 +92,11 @@ class NatsAddress:
 
 
 @dataclass
-class OpenConnection:
+class EstablishedConnection:
     """A NATS connection after the handshake.
 
-    `address` is that of the other side. `early` is the data that the server sent after its part of the
-    handshake. `wants_login` says whether its greeting asked for a login; later, every server with users does.
+    `early` is any data that the NATS server sent after the handshake. `wants_login` records whether the first
+    INFO required authentication; later INFO lines claim that whenever the server has users.
     """
 
     stream: SocketConnection
@@ -106,7 +107,7 @@ class OpenConnection:
 
 
 class TrioTransport(Transport):
-    """The transport for nats-py. Its methods are called from asyncio; its I/O is Trio's."""
+    """A nats-py transport that is called from asyncio and performs its I/O in Trio."""
 
     def __init__(self, turn: Turn) -> None:
         self._turn = turn
@@ -183,10 +184,10 @@ class TrioTransport(Transport):
         return line
 
     async def wait_closed(self) -> None:
-        """Nothing to wait for: `open_connection` closes the stream if it owns it."""
+        """Do nothing, because `open_connection` manages the stream."""
 
     def close(self) -> None:
-        """See `wait_closed`."""
+        """Do nothing, because `open_connection` manages the stream."""
 
     def at_eof(self) -> bool:
         return False
@@ -195,7 +196,7 @@ class TrioTransport(Transport):
         return self.stream is not None
 
 
-class HandshakeClient(Client):
+class NatsHandshakeClient(Client):
     """nats-py's client, reduced to the handshake. With `tls_wanted`, it requires TLS."""
 
     def __init__(self, turn: Turn, *, tls_wanted: bool) -> None:
@@ -211,7 +212,7 @@ class HandshakeClient(Client):
                 raise nats.errors.Error(
                     "the server offers no TLS, and TLS is configured; nothing was sent to it"
                 )
-            info["tls_required"] = True  # nats-py uses TLS only for this reason
+            info["tls_required"] = True  # nats-py starts TLS only if this is set
 
     async def _select_next_server(self) -> None:
         """Try the only server once. nats-py would try twice and then report no cause."""
@@ -221,18 +222,18 @@ class HandshakeClient(Client):
         self._current_server = server
 
     async def _read_loop(self) -> None:
-        """The caller reads."""
+        """Do nothing, because `link.py` reads after the handshake."""
 
     async def _ping_interval(self) -> None:
-        """The caller sends PINGs."""
+        """Do nothing, because `link.py` sends the PINGs."""
 
     async def _flusher(self) -> None:
-        """The caller writes."""
+        """Do nothing, because `link.py` writes after the handshake."""
 
 
 @contextlib.contextmanager
 def fail_after(seconds: float) -> Iterator[None]:
-    """`trio.fail_after` with asyncio's exception, which nats-py expects."""
+    """Act like `trio.fail_after`, but raise the asyncio exception that nats-py expects."""
     try:
         with trio.fail_after(seconds):
             yield
@@ -248,26 +249,26 @@ async def open_connection(
     *,
     echo: bool = True,
     turn: Turn | None = None,
-) -> OpenConnection:
+) -> EstablishedConnection:
     """Connect to the first of `servers` that answers.
 
-    Tries them in their order. A server that has not answered after NEXT_SERVER_SECONDS does not delay the
-    next one, because NATS delivers nothing meanwhile.
+    The servers are tried in order. If one has not responded after NEXT_SERVER_DELAY, the next is tried in
+    parallel, because messages are lost while there is no connection.
 
-    Must run inside `bridge.BRIDGE.opened()`. `name` is shown in NATS monitoring. `connect_timeout` is in
-    seconds and applies to each step of the handshake. `echo`: whether the connection receives what it
-    publishes itself. `turn`: the read cycles, if other connections share them. Raises NatsConnectError if no
-    server accepts the connection.
+    Must run inside `asyncio_bridge.BRIDGE.opened()`. `name` is shown in NATS monitoring. `connect_timeout` is
+    in seconds and applies to each step of the handshake. With `echo`, the connection receives its own
+    publishes. Pass `turn` to share read cycles with other connections. Raises NatsConnectError if no server
+    accepts the connection.
     """
     failures: dict[int, str] = {}
-    found: list[OpenConnection] = []
+    found: list[EstablishedConnection] = []
 
     async def attempt(number: int, over: trio.Event) -> None:
         server = servers[number]
         try:
             opened = await _open_one(server, name, credentials, connect_timeout, echo, turn or Turn())
         except Exception as error:  # if the other side speaks another protocol, nats-py can raise anything
-            failures[number] = f"{server}: {_why(error, connect_timeout)}"
+            failures[number] = f"{server}: {_describe_error(error, connect_timeout)}"
         else:
             if found:
                 opened.stream.close()
@@ -281,7 +282,7 @@ async def open_connection(
             for number in range(len(servers)):
                 over = trio.Event()
                 attempts.start_soon(attempt, number, over)
-                with trio.move_on_after(NEXT_SERVER_SECONDS):
+                with trio.move_on_after(NEXT_SERVER_DELAY):
                     await over.wait()
     except BaseException:
         for opened in found:
@@ -292,10 +293,10 @@ async def open_connection(
     raise NatsConnectError([failures[number] for number in sorted(failures)])
 
 
-def _why(error: BaseException, timeout: float) -> str:
+def _describe_error(error: BaseException, timeout: float) -> str:
     """Describe why a connection could not be made. `timeout` is in seconds."""
     if isinstance(error.__cause__, BaseExceptionGroup):  # Trio has tried each address of the host
-        return ", ".join(dict.fromkeys(_why(each, timeout) for each in error.__cause__.exceptions))
+        return ", ".join(dict.fromkeys(_describe_error(each, timeout) for each in error.__cause__.exceptions))
     if isinstance(error, socket.gaierror):
         return f"unknown host: {error.strerror}"
     if isinstance(error, ssl.SSLError):
@@ -304,17 +305,18 @@ def _why(error: BaseException, timeout: float) -> str:
         return os.strerror(error.errno)
     if isinstance(error, (asyncio.TimeoutError, TimeoutError)):
         return f"no answer within {timeout:g} s"
-    return _words(str(error).encode()) or type(error).__name__
-
-
-def _words(said: bytes) -> str:
-    """Return the text of an error of NATS or nats-py, with the remedy if it is known."""
-    text = said[:MAX_WORDS_BYTES].decode("utf-8", "backslashreplace").strip().removeprefix("nats: ")
+    text = (
+        str(error)
+        .encode()[:MAX_ERROR_BYTES]
+        .decode("utf-8", "backslashreplace")
+        .strip()
+        .removeprefix("nats: ")
+    )
     if text.startswith("'") and text.endswith("'"):
         text = text[1:-1]
     if "authorization violation" in text.lower():
         text += "; check the user and password, the token or the credentials file"
-    return text
+    return text or type(error).__name__
 
 
 async def _open_one(
@@ -324,18 +326,15 @@ async def _open_one(
     connect_timeout: float,
     echo: bool,
     turn: Turn,
-) -> OpenConnection:
+) -> EstablishedConnection:
     tls_wanted = credentials.tls is not None or server.url.startswith("tls://")
-    client = HandshakeClient(turn, tls_wanted=tls_wanted and not credentials.tls_first)
+    client = NatsHandshakeClient(turn, tls_wanted=tls_wanted and not credentials.tls_first)
     credentials = login(server.url, credentials)
-    signed = (
-        await trio.to_thread.run_sync(read_credentials, credentials.credentials)
-        if credentials.credentials
-        else None
-    )
+    path = credentials.credentials
+    signed = await trio.to_thread.run_sync(read_credentials, path) if path else None
 
     async def ignore(error: Exception) -> None:
-        """nats-py reports errors here that it also raises."""
+        """Ignore an error, because nats-py also raises it."""
 
     failed = True
     try:
@@ -359,7 +358,8 @@ async def _open_one(
         )
         await asyncio_bridge.BRIDGE.call_asyncio(connect)
         if not client.is_connected:
-            # The answer to nats-py's PING is still to come. It must not count as the answer to a later one.
+            # The PONG for nats-py's PING is still outstanding, and would be mistaken for that of a later
+            # PING.
             raise ConnectionError("the server did not answer PING with PONG")
         failed = False
     finally:
@@ -369,7 +369,7 @@ async def _open_one(
     assert isinstance(transport, TrioTransport)
     stream = transport.stream
     assert stream is not None, "nats-py connected without a stream"
-    return OpenConnection(
+    return EstablishedConnection(
         stream=stream,
         address=server,
         early=bytes(transport.buffered),
@@ -389,7 +389,8 @@ def login(url: str, credentials: NatsCredentials) -> NatsCredentials:
 
 
 def discovered_servers(info: Mapping[str, Any], through: NatsAddress) -> list[NatsAddress]:
-    """Return the servers that the one at `through` lists in its INFO, with the same scheme and login."""
+    """Return the cluster members listed in an INFO from `through`, with the URL scheme and login
+    of `through`."""
     urls = info.get("connect_urls")
     parts = urlsplit(through.url)
     user, at, _ = parts.netloc.rpartition("@")

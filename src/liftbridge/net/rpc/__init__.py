@@ -1,9 +1,9 @@
-"""The gRPC server on Trio. It has purerpc's services and messages, on a transport made for a log server.
+"""A gRPC server for Trio, which runs purerpc services on its own HTTP/2 transport.
 
-The path of a call: `server` accepts the connection, `connection` reads frames (`http2`) and headers
-(`headers`), a `stream` keeps received data and sends responses, and `call` runs the method of the servicer.
-`limits` has the limits for each peer, and `context` is what a handler knows about its call. `inline_calls`
-serves calls without a task, `peer_calls` those between servers, and `writer` queues data for the socket.
+`server` accepts a connection, `connection` reads its frames and `headers` decodes them, a `stream` buffers
+the request and sends responses, and `call` runs the servicer's method. `limits` defines the limits for each
+peer, and `context` what a handler knows about its call. `inline_calls` serves calls without a task, and
+`peer_calls` serves calls between servers.
 """
 
 from .call import Undecided, inline, raw_requests

@@ -1,4 +1,4 @@
-"""One connection of a client: the HTTP/2 state, the flow control of the connection, and its tasks.
+"""One client connection: its HTTP/2 state, its flow control and its tasks.
 
 The poller calls the reader, which parses frames and starts calls, most of them with a task of their own and
 some without (`inline_calls`). One task owns the connection, and a watchdog closes it if it is silent.
@@ -8,11 +8,10 @@ Invariants:
   control frames) are limited too, because the reader stops while the buffer is twice as full.
 - Frames of one stream are sent in order. Urgent frames (PING answers, window updates) overtake the others.
 - Header blocks are decoded in order, even for rejected calls, because the compression state depends on them.
-- Whatever a peer does, it ends at most this connection.
+- A misbehaving peer can affect only its own connection.
 """
 
 import logging
-import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -24,17 +23,15 @@ import trio
 from liftbridge.native._wire import Flow, RequestReader
 from liftbridge.net.sockets import SocketConnection, wait_sent
 from liftbridge.protocol import http2
-from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode, StreamFailure
 
 from . import headers
-from .call import Method, Methods
-from .context import CallContext, Request
+from .call import Methods, RpcMethod
 from .errors import Status, StatusCode
 from .inline_calls import Deadlines
-from .limits import Account, Floods, Limits
+from .limits import Account, FloodDetector, Limits
 from .stream import Stream
-from .timeouts import Exhausted, Timeouts
+from .timeouts import ConnectionTimeouts, TimeoutKind
 
 logger = logging.getLogger("liftbridge.rpc")
 
@@ -44,12 +41,12 @@ _SHUTTING_DOWN = "the server is shutting down"
 
 
 def log_broken(peer: str, error: Exception) -> None:
-    """Log that a client is gone. This is not an error of the server."""
+    """Log a broken client connection at debug level, since it is not a server error."""
     logger.debug("the connection of %s broke: %r", peer, error)
 
 
 class Connection:
-    """Serves one connection."""
+    """The server side of one HTTP/2 connection from a gRPC client."""
 
     def __init__(
         self,
@@ -60,38 +57,40 @@ class Connection:
         account: Account,
         deadlines: Deadlines,
         *,
-        crowded: "Callable[[], str] | None" = None,
+        over_limit: "Callable[[], str] | None" = None,
         on_uncount: "Callable[[], None] | None" = None,
     ) -> None:
-        """`crowded`: the connection exceeds a limit and only accepts calls of other servers. It returns the
-        text for clients whose calls are refused. `uncount` calls `on_uncount` once."""
+        """If `over_limit` is given, the connection exceeds a connection limit and accepts only calls from
+        other servers; the function returns the error message for clients. `uncount` calls `on_uncount`
+        once."""
         self.limits = limits
-        self.deadlines = deadlines
-        self._counted = True  # among the connections of clients
-        self._internal = crowded is not None
-        self._crowded = crowded
+        self._deadlines = deadlines
+        self._counted = True  # counts against the connection limits for clients
+        self._internal = over_limit is not None
+        self._over_limit = over_limit
         self._on_uncount = on_uncount
         self.peer = peer
-        self._peer_certificate = (transport.session and transport.session.getpeercert()) or None
+        self.peer_certificate = (transport.session and transport.session.getpeercert()) or None
         self._transport = transport
         self._methods = methods
         self._decoder = headers.RequestDecoder(limits.max_header_list_size)
-        self._streams: dict[int, Stream] = {}  # those with a running handler
+        self._streams: dict[int, Stream] = {}  # streams whose handler is running
         self._frames = RequestReader(
             self._streams, limits.max_frame_size, limits.connection_window, partial(_too_long, limits)
         )
-        self._frames.on_whole_call = self._on_whole_call
-        self._undecided: dict[int, Method] = {}  # calls of the current read that may be served without a task
-        self._reset_streams: OrderedDict[int, None] = OrderedDict()  # ended by the server first
+        self._inline_candidates: dict[
+            int, RpcMethod
+        ] = {}  # calls of the current read that may be served without a task
+        self._reset_streams: OrderedDict[int, None] = OrderedDict()  # streams that the server ended first
         self._highest_stream = 0
-        self._accepted_stream = http2.MAX_STREAM_ID  # the last accepted one, while the connection is ending
+        self._accepted_stream = http2.MAX_STREAM_ID  # lowered to the last accepted id by a GOAWAY
         self._header_block: bytearray | None = None  # until the last CONTINUATION frame
         self._header_stream = 0
         self._header_flags = 0
         self._continuations = 0
         self._peer_initial_window = http2.DEFAULT_WINDOW
         self._no_table_due = False
-        self._preface = http2.PREFACE  # the part that is still to come
+        self._preface = http2.PREFACE  # the part of the preface that has not arrived yet
         self.turn = transport.turn
         self._writer = transport.output
         self.flow = Flow(
@@ -102,14 +101,15 @@ class Connection:
             frame_size=http2.DEFAULT_FRAME_SIZE,
             max_partial_bytes=limits.max_partial_bytes,
         )
-        self._floods = Floods(limits, self.flow)
-        # Above this, the client accepts less than the server answers, so the server stops reading from it.
-        self._most_unsent = 2 * limits.write_buffer
+        self._floods = FloodDetector(limits, self.flow)
+        # With more unsent bytes than this, the client is not reading its responses, so stop reading its
+        # requests.
+        self._max_unsent = 2 * limits.write_buffer
         self._waiting_for_room = trio.lowlevel.ParkingLot()
         self._read_scope = trio.CancelScope()
         self._calls: trio.Nursery | None = None
-        self._timeouts = Timeouts(limits)
-        self._now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
+        self._timeouts = ConnectionTimeouts(limits)
+        self._now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
         self._broken = False
         self._handlers = {
             http2.DATA: self._on_data,
@@ -132,7 +132,7 @@ class Connection:
     # Lifetime of the connection.
 
     async def serve(self) -> None:
-        """Serve until the client closes the connection or violates the protocol, or `shut_down` is over."""
+        """Serve until the client closes the connection or violates the protocol, or a shutdown completes."""
         self._write_preface()
         async with trio.open_nursery() as io:
             io.start_soon(self._watch)
@@ -154,7 +154,7 @@ class Connection:
         if self._accepted_stream != http2.MAX_STREAM_ID:
             return
         self._accepted_stream = self._highest_stream
-        self.write(http2.goaway(self._highest_stream, ErrorCode.NO_ERROR, reason))
+        self.flow.write(http2.goaway(self._highest_stream, ErrorCode.NO_ERROR, reason))
         for stream in list(self._streams.values()):
             if stream.streaming:
                 stream.abort(Status(StatusCode.UNAVAILABLE, _SHUTTING_DOWN))
@@ -169,17 +169,17 @@ class Connection:
     def _forget_calls(self) -> None:
         """End calls without a task, which cancellation does not reach."""
         for stream in list(self._streams.values()):
-            if stream.pending is not None:
+            if stream.abort_inline is not None:
                 stream.abort(None)
 
     def release(self) -> None:
-        """Close the socket, and release what the connection has counted on the server's account."""
+        """Close the socket, and return the connection's buffered bytes to the server-wide memory account."""
         self.flow.hold(-self.flow.held)
         self._transport.close()
 
     def _write_preface(self) -> None:
         limits = self.limits
-        self.write(
+        self.flow.write(
             http2.settings(
                 {
                     http2.SETTINGS_MAX_CONCURRENT_STREAMS: limits.max_concurrent_streams,
@@ -191,28 +191,29 @@ class Connection:
             )
         )
         if limits.connection_window > http2.DEFAULT_WINDOW:
-            self.write(http2.window_update(0, limits.connection_window - http2.DEFAULT_WINDOW))
+            self.flow.write(http2.window_update(0, limits.connection_window - http2.DEFAULT_WINDOW))
 
     async def _read(self) -> None:
         try:
             while await self._transport.read(self._on_received):
-                while self._writer.queued > self._most_unsent:
+                while self._writer.queued > self._max_unsent:
                     await wait_sent(self._writer)
             self._broken = True
         except ConnectionFailure as failure:
             logger.info("closing the connection of %s: %s (%s)", self.peer, failure, failure.code.name)
             self._accepted_stream = min(self._accepted_stream, self._highest_stream)
-            self.write(http2.goaway(self._highest_stream, failure.code, str(failure)))
+            self.flow.write(http2.goaway(self._highest_stream, failure.code, str(failure)))
         except Exception as error:
-            if error is self._transport.error:  # another OSError comes from a handler
+            if error is self._transport.error:  # any other OSError was raised by a handler
                 log_broken(self.peer, error)
                 self._broken = True
                 return
             logger.exception("closing the connection of %s after a defect of the server", self.peer)
-            self.write(http2.goaway(self._highest_stream, ErrorCode.INTERNAL_ERROR))
+            self.flow.write(http2.goaway(self._highest_stream, ErrorCode.INTERNAL_ERROR))
 
     def _on_received(self, data: memoryview) -> bool:
-        """Handle data from the client. Returns whether to continue: whether it accepts the responses."""
+        """Handle data from the client. Return False to pause reading until the client has read
+        its responses."""
         self._timeouts.last_received = self._now()
         if self._preface:
             start, data = data[: len(self._preface)], data[len(self._preface) :]
@@ -223,49 +224,38 @@ class Connection:
             for kind, flags, stream_id, payload in self._frames.frames(data):
                 self._handle(kind, flags, stream_id, payload)
         finally:
-            if self._undecided:
-                self._decide()
+            if self._inline_candidates:
+                self._start_incomplete_calls()
         if self._frames.pending or self._timeouts.waits_for_rest or self._header_block is not None:
             self._timeouts.note_incomplete(
                 pending=self._frames.pending,
                 in_block=self._header_block is not None,
                 progress=self._frames.progress,
             )
-        return self._writer.queued <= self._most_unsent
+        return self._writer.queued <= self._max_unsent
 
     async def _watch(self) -> None:
-        """End a connection without preface, or one whose client exceeds a timeout."""
-        exhausted = await self._timeouts.exhausted(self._ping)
-        if exhausted is Exhausted.REST:
-            self._give_up("a frame or a header block takes too long")
-        elif exhausted is Exhausted.CALLS:
-            logger.debug("closing the connection of %s: no calls for long", self.peer)
-            self.shut_down("no calls for long; connect again")
+        """Close the connection when one of its timeouts expires."""
+        expired = await self._timeouts.wait_expired(self._ping)
+        if expired is TimeoutKind.IDLE:
+            logger.debug("closing the connection of %s: %s", self.peer, expired.value)
+            self.shut_down(f"{expired.value}; connect again")
+            return
+        logger.info("closing the connection of %s: %s", self.peer, expired.value)
+        if expired is TimeoutKind.INCOMPLETE_FRAME:
+            self._accepted_stream = min(self._accepted_stream, self._highest_stream)
+            self.flow.write(http2.goaway(self._highest_stream, ErrorCode.ENHANCE_YOUR_CALM, expired.value))
         else:
-            silent = exhausted is Exhausted.SIGN_OF_LIFE
-            why = "it does not answer" if silent else "no HTTP/2 preface in time"
-            logger.info("closing the connection of %s: %s", self.peer, why)
             self._broken = True
-            self._read_scope.cancel()
+        self._read_scope.cancel()
 
     def _ping(self) -> None:
         self._writer.write_urgent(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
 
-    def _give_up(self, reason: str) -> None:
-        """End the connection of a misbehaving client."""
-        logger.info("closing the connection of %s: %s", self.peer, reason)
-        self._accepted_stream = min(self._accepted_stream, self._highest_stream)
-        self.write(http2.goaway(self._highest_stream, ErrorCode.ENHANCE_YOUR_CALM, reason))
-        self._read_scope.cancel()
-
     # Writing.
 
-    def write(self, frames: bytes) -> None:
-        """Append complete frames to the output."""
-        self.flow.write(frames)
-
     async def wait_for_room(self) -> None:
-        """Wait in line until `flow.send_room` may be positive."""
+        """Wait, in FIFO order, until `flow.send_room` may be positive."""
         self._writer.when_sent(self._note_sent)
         await self._waiting_for_room.park()
 
@@ -275,31 +265,33 @@ class Connection:
             self._waiting_for_room.unpark()
 
     def _note_sent(self) -> None:
-        # Tasks that fill each small gap would cut their data into ever smaller pieces.
+        # Wait until the buffer is half empty. Filling every small gap would produce ever smaller frames.
         if self._writer.queued <= self.limits.write_buffer // 2:
             self.pass_room_on()
         if self._waiting_for_room:
             self._writer.when_sent(self._note_sent)
 
     def header_prefix(self) -> bytes:
-        """Return the required start of the next header block."""
+        """Return the HPACK table size update that must precede the next header block, or b"" if
+        none is due."""
         if not self._no_table_due:
             return b""
         self._no_table_due = False
         return headers.NO_TABLE
 
     def uncount(self) -> None:
-        """The peer is another server, so the connection no longer counts, and refuses calls of clients."""
+        """Exempt the connection from the client limits because the peer is a server, and refuse client calls
+        on it."""
         if not self._counted:
             return
         self._counted = False
         default = Limits()
         self.flow.move_to(Account(default))
         self.limits = replace(self.limits, write_buffer=default.write_buffer)
-        self._most_unsent = 2 * default.write_buffer
+        self._max_unsent = 2 * default.write_buffer
         self.flow.max_partial_bytes = default.max_partial_bytes
         self._internal = True
-        self._crowded = None
+        self._over_limit = None
         if self._on_uncount is not None:
             self._on_uncount()
 
@@ -334,11 +326,12 @@ class Connection:
             stream.reset(failure.code)
             stream.abort(None)
         else:
-            self.write(http2.rst_stream(failure.stream_id, failure.code))
+            self.flow.write(http2.rst_stream(failure.stream_id, failure.code))
             self.reset_by_server(failure.stream_id)
 
     def _on_data(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        """Handle a DATA frame that the reader did not: it ends a request or is unusual."""
+        """Handle a DATA frame that `RequestReader` left to Python, because it ends a request or
+        is unusual."""
         flow_length = len(payload)
         data = http2.without_padding(flags, payload)
         self._frames.window -= flow_length
@@ -363,14 +356,15 @@ class Connection:
         if stream.ended:
             raise StreamFailure(stream.id, ErrorCode.STREAM_CLOSED, "the stream is ended twice")
         stream.feed_end()
-        if self._undecided:
-            method = self._undecided.pop(stream.id, None)
-            if method is not None and not method.begin(stream):
+        if self._inline_candidates:
+            method = self._inline_candidates.pop(stream.id, None)
+            if method is not None and not method.try_inline(stream, self._deadlines):
                 self._start(method, stream)
 
-    def _decide(self) -> None:
-        """These requests are incomplete, so a task waits for the rest."""
-        undecided, self._undecided = self._undecided, {}
+    def _start_incomplete_calls(self) -> None:
+        """Start tasks for the calls that could not be served inline because their requests are
+        still incomplete."""
+        undecided, self._inline_candidates = self._inline_candidates, {}
         for stream_id, method in undecided.items():
             self._start(method, self._streams[stream_id])
 
@@ -433,58 +427,8 @@ class Connection:
         except headers.MalformedHeaders as error:
             raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
 
-    def _on_whole_call(self, stream_id: int, block: bytes, request: bytes) -> bool:
-        """Handle the HEADERS of a unary call whose request is in the next frame. Returns whether that frame
-        is handled too. The call then has a stream only if it has to wait."""
-        limits = self.limits
-        if not (
-            self._highest_stream < stream_id <= self._accepted_stream
-            and stream_id & 1
-            and self._timeouts.has_settings
-            and not self._internal
-            and len(block) <= limits.max_header_list_size
-            and len(request) <= limits.max_request_message
-            and len(self._streams) < limits.max_concurrent_streams
-        ):
-            self._handle(http2.HEADERS, http2.END_HEADERS, stream_id, block)
-            return False
-        self._highest_stream = stream_id
-        try:
-            head = self._decode_head(stream_id, block)
-            method = self._methods.get(head.path)
-            if method is None or not method.inline or head.refusal is not None:
-                self._open(stream_id, head, last=False)
-            elif method.begin_whole(self, stream_id, head, request):
-                self.flow.give_back(PREFIX_SIZE + len(request))
-                return True
-            else:
-                self._start(method, self.add_stream(stream_id, head, ended=False))
-        except StreamFailure as failure:
-            self._fail_stream(failure)
-        return False
-
-    def respond_without_stream(self, stream_id: int, data: bytes) -> bool:
-        """End a call that has no stream with its response. Returns False, without effect, if the client has
-        no room for it."""
-        flow, size = self.flow, len(data)
-        if size > self._peer_initial_window or size > flow.frame_size or size > flow.send_room():
-            return False
-        flow.respond(stream_id, self.header_prefix() + headers.RESPONSE_HEADERS, data, headers.TRAILERS_OK)
-        if not self._streams:
-            self._timeouts.idle_since = self._timeouts.last_received
-        return True
-
-    def add_stream(self, stream_id: int, head: headers.RequestHead, *, ended: bool) -> Stream:
-        """Return a stream for a call that has begun without one."""
-        stream = self._streams[stream_id] = Stream(
-            self.flow, stream_id, self, head, self._peer_initial_window
-        )
-        stream.ended = ended
-        self._timeouts.idle_since = None
-        return stream
-
     def _open(self, stream_id: int, head: headers.RequestHead, *, last: bool) -> None:
-        """Start the handler of a call, or answer at once."""
+        """Start the handler of a new call, or reject the call immediately."""
         if stream_id > self._accepted_stream:
             raise StreamFailure(stream_id, ErrorCode.REFUSED_STREAM, _SHUTTING_DOWN)
         if len(self._streams) >= self.limits.max_concurrent_streams:
@@ -505,57 +449,36 @@ class Connection:
         self._streams[stream_id] = stream
         self._timeouts.idle_since = None
         if method.inline and not last:
-            self._undecided[stream_id] = method
+            self._inline_candidates[stream_id] = method
         else:
             self._start(method, stream)
 
     def _refuse_client(self, stream: Stream) -> None:
-        if self._crowded is None:
+        if self._over_limit is None:
             stream.refuse(Status(StatusCode.UNAVAILABLE, _ONLY_SERVERS))
             return
         # An error status is shown by every client. After UNAVAILABLE, a GOAWAY or a closed connection,
         # clients retry until their deadline and then report something else.
-        reason = self._crowded()
+        reason = self._over_limit()
         stream.refuse(Status(StatusCode.RESOURCE_EXHAUSTED, reason))
         self.shut_down(reason)
 
-    def _start(self, method: Method, stream: Stream) -> None:
+    def _start(self, method: RpcMethod, stream: Stream) -> None:
+        self.start_task(stream, partial(method.run, stream))
+
+    def start_task(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None:
+        """Run the remaining work of a call in a task of its own."""
         assert self._calls is not None
-        self._calls.start_soon(self._run_call, method, stream)
+        self._calls.start_soon(self._run_call, stream, work)
 
-    def context_of(self, stream: Stream) -> CallContext:
-        """Return the context of a call for its handler and the guard."""
-        head = stream.head
-        deadline = math.inf if head.timeout is None else stream.started + head.timeout
-        return self.caller_of(head, deadline)
-
-    def caller_of(self, head: headers.RequestHead, deadline: float = math.inf) -> CallContext:
-        """Do the same for a call that may have no stream."""
-        return CallContext(
-            head.path, self.peer, deadline, head.metadata, self._peer_certificate, head.authority
-        )
-
-    async def _run_call(self, method: Method, stream: Stream) -> None:
-        head = stream.head
-        request = Request(stream.id, head.scheme, head.service, head.method, self.context_of(stream))
+    async def _run_call(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None:
         try:
-            await method.run(stream, request)
+            await work()
         finally:
             self.call_ended(stream)
 
-    def start_task(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None:
-        """Give a call a task for the rest of its work."""
-
-        async def run() -> None:
-            try:
-                await work()
-            finally:
-                self.call_ended(stream)
-
-        assert self._calls is not None
-        self._calls.start_soon(run)
-
     def call_ended(self, stream: Stream) -> None:
+        """Remove the stream of a call that has ended."""
         del self._streams[stream.id]
         self.pass_room_on()
         if not self._streams:
@@ -596,7 +519,7 @@ class Connection:
             elif name == http2.SETTINGS_INITIAL_WINDOW_SIZE:
                 self._change_windows(value - self._peer_initial_window)
                 self._peer_initial_window = value
-        self._writer.write(http2.SETTINGS_ACK)  # not `write`, which would reset the count of control frames
+        self._writer.write(http2.SETTINGS_ACK)  # `flow.write` would reset the count of control frames
 
     def _change_windows(self, change: int) -> None:
         try:

@@ -1,4 +1,4 @@
-"""What handlers get besides the messages, and how they send many messages at once."""
+"""The context and the send interfaces that an RPC handler receives in addition to its messages."""
 
 import math
 from collections.abc import Awaitable, Callable
@@ -16,11 +16,7 @@ Metadata = tuple[tuple[str, "str | bytes"], ...]
 
 @dataclass(frozen=True)
 class CallContext:
-    """The server's view of one call.
-
-    `Publish` and `PublishToSubject` wait for an ack only if the caller has set a deadline, so there is
-    `has_deadline` in addition to `deadline`.
-    """
+    """The caller, deadline and metadata of one gRPC call."""
 
     method: str
     """The path of the method, "/proto.API/Publish"."""
@@ -38,7 +34,8 @@ class CallContext:
 
     @property
     def has_deadline(self) -> bool:
-        """Whether the caller has set a deadline."""
+        """Whether the caller has set a deadline. `Publish` and `PublishToSubject` wait for an ack
+        only then."""
         return self.deadline != math.inf
 
 
@@ -50,7 +47,7 @@ class Frames:
 
 
 class Outlet(Protocol):
-    """Sends to the client from code that cannot wait, while the handler itself sends nothing."""
+    """An interface for sending responses from synchronous code, while the call's handler is not sending."""
 
     @property
     def room(self) -> int:
@@ -63,9 +60,10 @@ class Outlet(Protocol):
 class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     """The `request` argument of a handler: purerpc's event with the context of the call.
 
-    `send` is for coroutines that receive and send at the same time, instead of generators. It sends one
-    response or `Frames` when the client has room. Only one task at a time may send. `outlet` sends messages
-    while that task waits, and `inlet` handles requests while the receiving task waits.
+    `send` lets a handler be a coroutine that receives and sends concurrently, rather than a generator. It
+    sends one response or `Frames` as soon as flow control allows, and only one task may use it at a time.
+    `outlet` sends messages while the sending task is idle, and `inlet` handles requests while the receiving
+    task is idle.
 
     `begin_response` sends the response headers with this metadata, before the first of a stream of responses.
     `trailing` is metadata for the status OK of a single response: lower-case names, values of printable
@@ -73,8 +71,8 @@ class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
 
     `abort` cancels the handler, and ends the call with a status.
 
-    `rest_not_run` says that nothing was done for the requests without a response. If the call fails, the
-    client learns that it can send them again.
+    A handler sets `rest_not_run` if the requests that have no response yet had no effect. If the call fails,
+    the trailers then report that the client can safely resend them.
     """
 
     send: Callable[[Any], Awaitable[None]]

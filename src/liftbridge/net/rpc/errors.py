@@ -1,7 +1,7 @@
 """gRPC status codes, and the exceptions with which handlers return them.
 
-The types are those of purerpc, so a servicer runs here and under purerpc without changes. A refused metadata
-operation has a status, too. Any other exception is a defect: the client gets INTERNAL and the name of the
+The types are those of purerpc, so a servicer runs here and under purerpc without changes. A MetadataError is
+also converted to a status. Any other exception is a bug: the client gets INTERNAL and the name of the
 exception's class, and the log gets the text and the traceback.
 
 Every status other than OK has a machine-readable reason (`liftbridge.protocol.reasons`), which is sent as a
@@ -44,8 +44,8 @@ _ERRORS = {code: _error_class(code) for code in StatusCode if code is not Status
 def rpc_error(code: StatusCode, message: str, reason: str = "") -> RpcFailedError:
     """Return the exception that ends a call with `code`.
 
-    `message` tells a person what to do next. `reason` tells a program: a `Reason`, or the reason that another
-    server has sent.
+    `message` is for people and should suggest a next step. `reason` is for programs: a `Reason`, or the
+    reason that another server has sent.
     """
     if code is StatusCode.OK:
         raise ValueError("a call that ends with OK returns, it does not raise")
@@ -71,9 +71,9 @@ def status_of(error: BaseException) -> "Status | None":
 
 
 def failure_in(error: BaseException) -> "Exception | None":
-    """Return what has gone wrong in a handler. None if it was only cancelled, or the program is to end.
+    """Return the failure in an exception from a handler, or None for a cancellation or a process exit.
 
-    A group may have both, if a task fails in the moment when the connection ends.
+    An exception group can contain both a failure and a cancellation if a task fails as the connection closes.
     """
     if isinstance(error, Exception):
         return error

@@ -8,7 +8,7 @@ as usual, it is decoded here field by field, and cached without the deadline. Al
 same for every call.
 
 A violation of HTTP/2 raises `StreamFailure`, or `ConnectionFailure` if the compression state is lost. A
-violation of gRPC only is answered: `RequestHead.refusal`.
+request that violates only gRPC gets an error response, which `RequestHead.refusal` describes.
 """
 
 import base64
@@ -55,13 +55,13 @@ def _decode_short_integer(data: bytes, prefix_bits: int) -> tuple[int, int]:
 hpack.hpack.decode_integer = _decode_short_integer
 
 
-class MalformedHeaders(Exception):  # noqa: N818  # the word of RFC 9113, 8.1.1
+class MalformedHeaders(Exception):  # noqa: N818 # the term in RFC 9113, 8.1.1
     """The headers of a request violate HTTP/2, so the stream is reset."""
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """The reason why a request is answered without a handler."""
+class RequestRejection:
+    """The error response for a request that is rejected before it reaches a handler."""
 
     status: Status
     http_status: int = 200
@@ -76,7 +76,7 @@ class RequestHead:
     timeout: "float | None"
     """In seconds; None if the caller has set none."""
     metadata: Metadata
-    refusal: "Refusal | None" = None
+    refusal: "RequestRejection | None" = None
     authority: str = ""
     """The host and port that the client used to connect; "" if unknown."""
 
@@ -91,14 +91,14 @@ class RequestHead:
         return self.path.rpartition("/")[2]
 
 
-class _CountingTable(HeaderTable):  # type: ignore[misc]  # hpack is untyped
+class _VersionedHeaderTable(HeaderTable):  # type: ignore[misc]  # hpack is untyped
     """A compression table that counts its changes."""
 
     changes = 0
 
     @property
     def state(self) -> tuple[int, int, int]:
-        """Equal values mean that every index has the same meaning."""
+        """A value that changes whenever the meaning of any table index changes."""
         return self.changes, self._maxsize, self._current_size
 
     def add(self, name: bytes, value: bytes) -> None:
@@ -113,17 +113,17 @@ class RequestDecoder:
     def __init__(self, max_header_list_size: int) -> None:
         self._max_size = max_header_list_size
         self._decoder = Decoder(max_header_list_size=4 * max_header_list_size)
-        self._table = _CountingTable()
+        self._table = _VersionedHeaderTable()
         self._decoder.header_table = self._table
         self._heads: dict[bytes, RequestHead] = {}
-        self._timeless: dict[tuple[tuple[bytes, bytes], ...], RequestHead] = {}  # by headers, without timeout
+        self._timeless: dict[tuple[tuple[bytes, bytes], ...], RequestHead] = {}  # keyed without the timeout
         self._state = self._table.state
 
     def request(self, block: bytes) -> RequestHead:
         """Decode the headers that open a stream.
 
         Raises MalformedHeaders if they are not a request in the sense of HTTP/2, and ConnectionFailure if the
-        block cannot be decoded, and so no later one either.
+        block cannot be decoded, which makes all later blocks undecodable too.
         """
         if self._table.state != self._state:
             self._heads.clear()
@@ -136,16 +136,17 @@ class RequestDecoder:
         return head
 
     def _head(self, fields: "list[tuple[bytes, bytes]]") -> RequestHead:
-        """Like `parse_request`, for headers that often differ only in the deadline."""
+        """Call `parse_request` through a cache that ignores the timeout, which often is the only
+        difference."""
         timeout = None
         key = fields
-        for place, (name, value) in enumerate(fields):
+        for position, (name, value) in enumerate(fields):
             if name == b"grpc-timeout":
                 if timeout is not None:
                     return parse_request(fields, self._max_size)
                 timeout = value
                 key = fields.copy()
-                key[place] = (name, b"")
+                key[position] = (name, b"")
         known = self._timeless.get(whole := tuple(key))
         if known is not None:
             if timeout is None:
@@ -181,7 +182,7 @@ class RequestDecoder:
             raise ConnectionFailure(
                 ErrorCode.ENHANCE_YOUR_CALM, f"headers of more than {4 * self._max_size} bytes"
             ) from None
-        # hpack reports some invalid blocks with an error of its own code.
+        # For some invalid blocks, hpack raises built-in exceptions instead of HPACKError.
         except (HPACKError, IndexError, TypeError, ValueError) as error:
             raise ConnectionFailure(
                 ErrorCode.COMPRESSION_ERROR, f"headers cannot be decoded: {error}"
@@ -272,8 +273,8 @@ def parse_timeout(text: str) -> "float | None":
 def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> RequestHead:
     """Check the headers of a request, in their order, and extract what gRPC needs.
 
-    `max_size` is the largest header list answered by a handler, in bytes as RFC 9113 counts them. Raises
-    MalformedHeaders if they are not a request in the sense of HTTP/2.
+    `max_size` is the limit for the header list, in bytes as RFC 9113 counts them. Raises MalformedHeaders if
+    they are not a request in the sense of HTTP/2.
     """
     pseudo, regular, size = _split(headers)
     if b":method" not in pseudo or b":scheme" not in pseudo or not pseudo.get(b":path"):
@@ -323,7 +324,7 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Reques
 
 
 def _refused(scheme: str, path: str, http_status: int, code: StatusCode, message: str) -> RequestHead:
-    return RequestHead(scheme, path, None, (), Refusal(Status(code, message), http_status))
+    return RequestHead(scheme, path, None, (), RequestRejection(Status(code, message), http_status))
 
 
 def _split(
@@ -378,14 +379,15 @@ _CONTENT_TYPE = b"\x0f\x10" + header_text("application/grpc")
 RESPONSE_HEADERS = _STATUS_200 + _CONTENT_TYPE
 TRAILERS_OK = literal("grpc-status", "0")
 NO_TABLE = b"\x20"
-"""Encode that no dynamic table is used. Required once after the client has made the table smaller."""
+"""The HPACK update that sets the dynamic table size to 0. It is required once after the client
+shrinks the table."""
 
 
 def trailers(status: Status, *, refused: bool = False) -> bytes:
     """Encode the trailers that end a response.
 
-    `refused` says that nothing was done for the call, or for its requests without a response. gRPC has no
-    status for this, but publishing clients must know whether they can send a message again.
+    `refused` reports that the call, or its requests without a response, had no effect. gRPC has no status for
+    this, but a publisher must know whether it can safely resend a message.
     """
     block = literal("grpc-status", str(status.int_value))
     if status.status_message:
@@ -397,17 +399,8 @@ def trailers(status: Status, *, refused: bool = False) -> bytes:
     return block
 
 
-def trailers_ok(metadata: Metadata) -> bytes:
-    """Encode the trailers that end a response with OK, with additional metadata (`Request.trailing`)."""
-    return _with_metadata(TRAILERS_OK, metadata)
-
-
-def response_headers(metadata: Metadata) -> bytes:
-    """Encode the headers that start a response, with additional metadata (`Request.begin_response`)."""
-    return _with_metadata(RESPONSE_HEADERS, metadata)
-
-
-def _with_metadata(block: bytes, metadata: Metadata) -> bytes:
+def with_metadata(block: bytes, metadata: Metadata) -> bytes:
+    """Append text metadata to an encoded header block."""
     for name, value in metadata:
         assert isinstance(value, str) and not name.endswith("-bin"), f"{name} is not text"
         block += literal(name, value)

@@ -1,8 +1,8 @@
-"""The service grpc.health.v1.Health: tells load balancers and orchestrators whether the API is available.
+"""The service grpc.health.v1.Health, which reports to load balancers whether the API is available.
 
-All services and the empty name, which means the server, are SERVING from the end of the start until the
-beginning of the shutdown. The port is open earlier, for other servers. Watchers hear of the shutdown before
-their calls end. Otherwise a load balancer would only see a broken call, and try again here.
+All services, and the empty name that stands for the whole server, are SERVING from the end of startup until
+shutdown begins. The port opens earlier, for other servers. Watchers are notified of a shutdown before their
+calls end, because a load balancer that only sees a broken call would retry on this server.
 """
 
 from collections.abc import AsyncIterator
@@ -19,7 +19,7 @@ Serving = health_pb2.HealthCheckResponse.ServingStatus
 
 
 class HealthServicer(health_grpc.HealthServicer):
-    """The health service. `serving` says whether the API serves already."""
+    """The gRPC health service. `serving` is the initial status."""
 
     def __init__(self, *, serving: bool = True) -> None:
         self._serving = serving
@@ -37,7 +37,8 @@ class HealthServicer(health_grpc.HealthServicer):
             self._changed = trio.Event()
 
     async def wait_notified(self) -> None:
-        """Wait until all watchers have the last change. One that does not read blocks this forever."""
+        """Wait until all watchers have received the last change. This blocks forever if one is
+        not reading."""
         await trio.lowlevel.checkpoint()
         while self._unnotified:
             await self._notified.wait()

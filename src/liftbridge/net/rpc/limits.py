@@ -1,9 +1,8 @@
-"""All limits of the gRPC server for one connection, address or call. It does not know who the client is:
-`Authorizer.client_of` does (`broker/authz/authorizer.py`).
+"""The limits of the gRPC server per connection, IP address and call.
 
-Many clients share a log server, and none may block it for the others: not by malice, not by a defect, and not
-by being slow. No known client comes near the defaults. Times are in seconds of Trio's clock, and sizes in
-bytes.
+No client may block the server for others, whether it is malicious, buggy or slow. No known client comes near
+the defaults. Times are in seconds and sizes in bytes. These limits do not depend on the client's identity,
+which `Authorizer.client_of` determines (`broker/authz/authorizer.py`).
 """
 
 from dataclasses import dataclass, fields
@@ -13,11 +12,11 @@ import trio
 from liftbridge.native._wire import Account, Flow
 from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
 
-__all__ = ["Account", "Floods", "Limits", "Meter"]
+__all__ = ["Account", "FloodDetector", "Limits", "RateLimiter"]
 
 KIB = 1024
 MIB = 1024 * KIB
-_UNFORGIVEN = 20  # with this many times `max_control_frames`, the connection ends even while the server sends
+_HARD_LIMIT_FACTOR = 20  # this multiple of `max_control_frames` is a hard limit, even while the server sends
 _SMALL_UPDATE = 64  # smaller window updates make the server send tiny frames
 
 
@@ -28,11 +27,10 @@ class Limits:
     max_connections: int = 10_000
     """Concurrent connections. Calls on further ones are refused."""
     max_connections_per_address: int = 2_000
-    """Concurrent connections of one IPv4 address or IPv6 /64 network, so that no client can use all of
-    them."""
+    """Concurrent connections from one IPv4 address or IPv6 /64 network, so one client cannot take
+    them all."""
     max_concurrent_streams: int = 10_000
-    """Concurrent calls on one connection. It is high because the Go client uses one connection for
-    everything."""
+    """Concurrent calls on one connection. This is high because the Go client uses a single connection."""
     max_request_message: int = 4 * MIB
     """Maximum size of a request message. A larger one ends its call with RESOURCE_EXHAUSTED."""
     max_header_list_size: int = 16 * KIB
@@ -50,8 +48,8 @@ class Limits:
     max_partial_bytes: int = 64 * MIB
     """Bytes of incomplete request messages that one connection may hold beyond its window."""
     max_held: int = 1024 * MIB
-    """Bytes of waiting requests of all connections. Beyond this, a connection with more than its share has
-    the call ended that sends more; see `Account`."""
+    """Bytes of buffered requests across all connections. Above this, a call is aborted if it sends more data
+    on a connection that already exceeds its share; see `Account`."""
     write_buffer: int = 1 * MIB
     """Bytes of responses that wait for the socket. A handler with more to send waits."""
     max_unsent: int = 256 * MIB
@@ -70,12 +68,10 @@ class Limits:
     keepalive_timeout: float = 20.0
     """The connection is closed after this time without data from the client since the PING."""
     max_resets: int = 2_000
-    """Streams that are reset before their end, in one abuse period."""
+    """Stream resets allowed per `abuse_period`."""
     max_control_frames: int = 10_000
-    """Frames without data for a call (PING, SETTINGS, empty DATA and others) in one abuse period in which the
-    server had nothing to send; gRPC clients measure bandwidth with PINGs while they receive. Very small
-    window updates are counted separately, whatever the server sends. Twenty times as many other frames are
-    never permitted."""
+    """Control frames (PING, SETTINGS, empty DATA and others) allowed per `abuse_period`; see
+    `FloodDetector`."""
     abuse_period: float = 10.0
 
     def __post_init__(self) -> None:
@@ -89,8 +85,8 @@ class Limits:
                 raise ValueError(f"{name} must lie between 65536 and 2147483647, not {getattr(self, name)}")
 
 
-class Meter:
-    """Counts events in periods of Trio's clock."""
+class RateLimiter:
+    """A fixed-window rate limiter."""
 
     __slots__ = ("_count", "_limit", "_period", "_start")
 
@@ -113,18 +109,17 @@ class Meter:
         return False
 
     def reset(self) -> None:
-        """Reset the count. Called for events that the client cannot cause cheaply."""
+        """Reset the count, after an event that the client cannot trigger cheaply."""
         self._count = 0
 
 
-class Floods:
-    """Detects floods of frames that are cheap to send and expensive to handle. The counting methods raise
-    ConnectionFailure beyond the limits.
+class FloodDetector:
+    """A detector for floods of HTTP/2 frames that are cheap to send but expensive to handle.
 
-    Each frame is valid. Only too many of a kind within a period are an attack. Frames that the server sends
-    for the calls of a client reduce the count, because clients measure their connection with PINGs while they
-    receive. Twenty times the limit is too much in any case. Window updates for data that the client has
-    received do not count, unless they open the window in tiny steps, which makes the server send tiny frames.
+    The `count_` methods raise ConnectionFailure when a limit is exceeded. Sending a response resets the count
+    of control frames, because gRPC clients measure bandwidth with PINGs while they receive, but twenty times
+    the limit is never allowed. Window updates for data that the client has received do not count, unless they
+    open the window in tiny steps, which makes the server send tiny frames.
     """
 
     __slots__ = ("_all_control_frames", "_control_frames", "_flow", "_resets", "_small_updates")
@@ -132,26 +127,26 @@ class Floods:
     def __init__(self, limits: Limits, flow: Flow) -> None:
         self._flow = flow
         period = limits.abuse_period
-        self._resets = Meter(limits.max_resets, period)
-        self._control_frames = Meter(limits.max_control_frames, period)
-        self._all_control_frames = Meter(_UNFORGIVEN * limits.max_control_frames, period)
-        self._small_updates = Meter(limits.max_control_frames, period)
+        self._resets = RateLimiter(limits.max_resets, period)
+        self._control_frames = RateLimiter(limits.max_control_frames, period)
+        self._all_control_frames = RateLimiter(_HARD_LIMIT_FACTOR * limits.max_control_frames, period)
+        self._small_updates = RateLimiter(limits.max_control_frames, period)
 
     def count_reset(self) -> None:
-        """A stream has ended with RST_STREAM from either side."""
+        """Count a RST_STREAM from either side."""
         if self._resets.exceeded():
             raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many streams are reset")
 
     def count_control_frame(self) -> None:
-        """A frame without data for a call has arrived."""
-        if self._flow.answered:  # since the last control frame; sent data resets the count
+        """Count a received frame that carries no data for a call."""
+        if self._flow.answered:  # the server has sent data since the last control frame
             self._flow.answered = False
             self._control_frames.reset()
         if self._control_frames.exceeded() or self._all_control_frames.exceeded():
             raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that carry no call")
 
     def count_window_update(self, increment: int) -> None:
-        """A window has grown by this number of bytes."""
+        """Count a WINDOW_UPDATE of `increment` bytes."""
         if self._flow.due_updates:
             self._flow.due_updates -= 1
             return

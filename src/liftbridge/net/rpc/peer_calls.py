@@ -2,7 +2,7 @@
 
 A `RawService` uses the same port as the API. Authorization covers clients only, so the handlers of a
 `RawService` must check the peer themselves. After that, `RawCall.uncount` removes the connection from the
-limits for clients. From then on the connection can serve no calls of the API.
+limits for clients. The connection then no longer serves API calls.
 
 Tests: tests/broker/peers/test_peers_beside_clients.py.
 """
@@ -20,11 +20,11 @@ from .stream import Stream
 
 
 class RawCall:
-    """A call, as its handler sees it. The call ends when the handler returns.
+    """A bidirectional stream of undecoded messages from another server. It ends when its handler returns.
 
     Attributes:
-        send_at_once: sends if there is room for everything; otherwise it returns False. No other task may be
-            sending.
+        send_at_once: sends the data if all of it fits, and otherwise returns False. No other task
+            may be sending.
     """
 
     __slots__ = ("_stream", "context", "send_at_once")
@@ -40,7 +40,7 @@ class RawCall:
         return self._stream.connection.last_received
 
     def uncount(self) -> None:
-        """The caller is another server, so its connection no longer counts as a client."""
+        """Exempt the connection from the limits for clients, once the caller is authenticated as a server."""
         self._stream.connection.uncount()
 
     @property
@@ -49,8 +49,10 @@ class RawCall:
         return self._stream.room
 
     def set_on_messages(self, take: Callable[[list[bytes]], bool]) -> None:
-        """Call `take` with messages directly after they are read, while `receive` waits. If it returns False,
-        it has done nothing, and `receive` returns them."""
+        """Pass messages to `take` as soon as they are read, while `receive` is waiting.
+
+        If `take` returns False, it has not consumed the messages and `receive` returns them.
+        """
 
         def intake(batch: bytes) -> int:
             size = len(batch)
@@ -60,13 +62,15 @@ class RawCall:
         self._stream.intake = intake
 
     async def receive(self) -> list[bytes]:
-        """Return all received messages, at least one; none at the end. Raises RpcFailedError."""
+        """Return all received messages, or an empty list at the end of the stream. Raises RpcFailedError."""
         batch = await self._stream.receive_batch()
         return [] if batch is None else split(batch)
 
     async def send(self, data: bytes | memoryview) -> None:
-        """Send complete length-prefixed messages, and wait for room. Only one task at a time; after a
-        cancellation, none."""
+        """Send complete length-prefixed messages, waiting for flow control.
+
+        Only one task may send at a time, and nothing may be sent after a send was cancelled.
+        """
         await self._stream.send(data)
 
 
@@ -87,8 +91,8 @@ RawHandler: TypeAlias = Callable[[RawCall], Awaitable[None]]
 
 @dataclass(frozen=True)
 class RawService:
-    """A service such as "liftbridge.Peers", with its handlers by method name."""
+    """A gRPC service between servers that exchanges undecoded messages, such as "liftbridge.Peers"."""
 
     name: str
     methods: Mapping[str, RawHandler]
-    max_message: int  # bytes of an accepted message
+    max_message: int  # the maximum size of a received message, in bytes

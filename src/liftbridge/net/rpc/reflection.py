@@ -1,7 +1,7 @@
 """gRPC server reflection: describes the services to tools such as grpcurl and Postman.
 
-It serves the published .proto files and nothing about the cluster, so it needs no rights. The services
-between servers are not listed.
+It serves the published .proto files and nothing about the cluster, so it requires no permissions. The
+services between servers are not listed.
 
 Tests: tests/system/server/test_server_reflection.py.
 """
@@ -41,13 +41,12 @@ class ReflectionServicer(reflection_grpc.ServerReflectionServicer):
     async def ServerReflectionInfo(  # noqa: N802
         self, input_messages: AsyncIterator[ServerReflectionRequest], request: Request
     ) -> AsyncIterator[ServerReflectionResponse]:
-        """Answer each request."""
         async for each in input_messages:
             yield _respond(each)
 
 
 class AlphaReflectionServicer(reflection_v1alpha_grpc.ServerReflectionServicer):
-    """The same service under its earlier name."""
+    """The reflection service under its older name, grpc.reflection.v1alpha.ServerReflection."""
 
     ServerReflectionInfo = ReflectionServicer.ServerReflectionInfo  # type: ignore[assignment]
 

@@ -1,6 +1,6 @@
 """The stream of one call: received data that waits for the handler, and what the handler sends.
 
-`CallStream`, in C, does what needs no task.
+The base class `CallStream` implements the synchronous operations in C.
 
 Invariants:
 - Nothing is sent after the end of the stream, whichever side ended it.
@@ -9,27 +9,49 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
 
 import trio
 
 from liftbridge.native._wire import STREAM_CHUNK, CallStream, Flow, data_frames
+from liftbridge.net.sockets import Turn
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import ErrorCode, StreamFailure
 
 from . import headers
-from .context import Metadata
-from .errors import Status, StatusCode, rpc_error
+from .context import CallContext, Metadata
+from .errors import Status, StatusCode, failure_in, rpc_error, status_of
+from .limits import Limits
 
-if TYPE_CHECKING:
-    from .connection import Connection
-    from .inline_calls import InlineCall
+logger = logging.getLogger("liftbridge.rpc")
 
-# Before 0.4.0, the Python client named no version, and left calls open that the server had ended. They would
-# count towards a proxy's limit on concurrent calls.
+_OK = Status(StatusCode.OK)
+# Before 0.4.0, the Python client sent no version, and did not close calls that the server had ended. Unless
+# they are reset, such calls count towards a proxy's limit on concurrent calls.
 _EARLY_PYTHON_CLIENT = ("user-agent", "liftbridge-python")
+
+
+class StreamOwner(Protocol):
+    """The part of a connection that its streams and calls use. `connection.py` documents the members."""
+
+    limits: Limits
+    turn: Turn
+    peer: str
+    peer_certificate: dict[str, Any] | None
+
+    @property
+    def last_received(self) -> float: ...
+    async def wait_for_room(self) -> None: ...
+    def pass_room_on(self) -> None: ...
+    def header_prefix(self) -> bytes: ...
+    def reset_by_server(self, stream_id: int) -> None: ...
+    def uncount(self) -> None: ...
+    def start_task(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None: ...
+    def call_ended(self, stream: Stream) -> None: ...
 
 
 class Stream(CallStream):
@@ -38,11 +60,11 @@ class Stream(CallStream):
     __slots__ = (
         "_arrived",
         "_window_changed",
+        "abort_inline",
         "connection",
         "final_status",
         "head",
-        "over",
-        "pending",
+        "on_handler_end",
         "rest_not_run",
         "scope",
         "started",
@@ -50,28 +72,35 @@ class Stream(CallStream):
     )
 
     def __init__(
-        self,
-        flow: Flow,
-        stream_id: int,
-        connection: Connection,
-        head: headers.RequestHead,
-        send_window: int,
+        self, flow: Flow, stream_id: int, connection: StreamOwner, head: headers.RequestHead, send_window: int
     ) -> None:
         self.open_windows(send_window, connection.limits.stream_window)
         self.connection = connection
         self.head = head
-        self.max_message = connection.limits.max_request_message  # bytes of the longest request message
+        self.max_message = connection.limits.max_request_message  # in bytes
         self.started = connection.last_received
         self.ended = False  # the client has sent everything
         self.finished = False  # the server has sent everything, or the rest is not needed
         self.streaming = False  # the response or request is a stream, so the call may last forever
-        self.final_status: Status | None = None  # of the call if the server cancels it
-        self.scope: trio.CancelScope | None = None  # of the call's task, while it runs
-        self.pending: InlineCall | None = None  # the call, while it runs without a task
-        self.rest_not_run = False  # nothing was done for the requests without a response
-        self.over: Callable[[], None] | None = None  # the guard's function for the end of the handler
+        self.final_status: Status | None = None  # the status to send when the call is aborted
+        self.scope: trio.CancelScope | None = None  # set while the call's task runs
+        self.abort_inline: Callable[[Status | None], None] | None = None  # while the call has no task
+        self.rest_not_run = False  # the requests without a response had no effect
+        self.on_handler_end: Callable[[], None] | None = None  # returned by the guard
         self._arrived: trio.Event | None = None
         self._window_changed: trio.Event | None = None
+
+    @property
+    def deadline(self) -> float:
+        """The caller's deadline, on Trio's clock."""
+        return math.inf if self.head.timeout is None else self.started + self.head.timeout
+
+    def context(self, deadline: float) -> CallContext:
+        """Return the context that the handler and the guard receive."""
+        head, owner = self.head, self.connection
+        return CallContext(
+            head.path, owner.peer, deadline, head.metadata, owner.peer_certificate, head.authority
+        )
 
     # Receiving: called by the reader of the connection.
 
@@ -93,17 +122,17 @@ class Stream(CallStream):
         self.on_data()
 
     def refuse_held(self) -> None:
-        """The connection holds too many bytes."""
+        """Abort the call because its connection buffers too many request bytes."""
         text = "the server holds as many requests as it can: wait for answers before sending more"
         self.abort(Status(StatusCode.RESOURCE_EXHAUSTED, text))
 
     def refuse_partial(self) -> None:
-        """The incomplete messages of the connection hold too many bytes."""
+        """Abort the call because incomplete messages on its connection use too much memory."""
         text = "unfinished messages hold too much memory: send fewer large messages at a time"
         self.abort(Status(StatusCode.RESOURCE_EXHAUSTED, text))
 
     def feed_end(self) -> None:
-        """The client has sent everything."""
+        """Record that the client has finished sending."""
         self.ended = True
         if self.needed:
             self.wake()
@@ -146,7 +175,7 @@ class Stream(CallStream):
                 return None
 
     async def receive_batch(self) -> bytes | None:
-        """Return all complete messages that have arrived, at least one. Otherwise as `receive_message`."""
+        """Return all complete messages that have arrived, at least one. See `receive_message` for errors."""
         while True:
             end, flag, length = self.whole(self.max_message)
             if end:
@@ -199,7 +228,7 @@ class Stream(CallStream):
             count = await self._reserve(min(size - position, STREAM_CHUNK))
             self.mid_item = position + count < size
             frames = data_frames(self.id, view[position : position + count], flow.frame_size)
-            with self.connection.turn:  # so that it is sent at once, and not in the next pass of Trio's loop
+            with self.connection.turn:  # flush now, not in the next iteration of Trio's loop
                 if not self.responding:
                     flow.write(self.response_headers())
                 flow.write(frames)
@@ -211,14 +240,15 @@ class Stream(CallStream):
 
     async def respond(self, data: bytes, trailing: Metadata = ()) -> None:
         """Send the only response, with its length prefix, and end the call with OK and this metadata."""
-        trailers = headers.trailers_ok(trailing) if trailing else headers.TRAILERS_OK
+        trailers = headers.with_metadata(headers.TRAILERS_OK, trailing)
         if not self.respond_at_once(data, trailers):
             await self.send(data)
             if not self.finished:
                 self._end(self._headers_frame(trailers, last=True))
 
     def respond_at_once(self, data: bytes, trailers: bytes = headers.TRAILERS_OK) -> bool:
-        """Do the same if windows and buffer have room for everything; otherwise return False without effect.
+        """Respond like `respond` if flow control allows it without waiting. Otherwise do nothing
+        and return False.
 
         `trailers` is the header block of the trailers.
         """
@@ -268,8 +298,38 @@ class Stream(CallStream):
 
     # Ending.
 
+    async def supervise(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` until the caller's deadline, and end the call with the resulting status."""
+        scope = self.scope = trio.CancelScope(deadline=self.deadline)
+        if self.final_status is not None:
+            scope.cancel()  # aborted before the task started
+        try:
+            with scope:
+                await work()
+        except BaseException as error:
+            if (failure := failure_in(error)) is None:
+                raise
+            self.finish(self.error_status(failure))
+        else:
+            self.finish((self.final_status or self.deadline_status()) if scope.cancelled_caught else _OK)
+        finally:
+            self.finished = True
+            self.release()
+
+    def error_status(self, error: Exception) -> Status:
+        """Return the status for an exception from the handler, and log the exception if it is unexpected."""
+        if (status := status_of(error)) is not None:
+            return status
+        logger.error("%s failed for %s", self.head.path, self.connection.peer, exc_info=error)
+        return Status(StatusCode.INTERNAL, f"{self.head.path} failed: {type(error).__name__}")
+
+    def deadline_status(self, reason: str = "") -> Status:
+        """Return the status for a call whose deadline has passed."""
+        text = f"{self.head.path} did not end before its deadline"
+        return Status(StatusCode.DEADLINE_EXCEEDED, f"{text}: {reason}" if reason else text)
+
     def refuse(self, status: Status, http_status: int = 200) -> None:
-        """End a call for which nothing was done, and report this to the client."""
+        """Reject a call, and report in the trailers that it had no effect."""
         assert not self.responding and not self.finished
         self._end(self._headers_frame(headers.trailers_only(status, http_status, refused=True), last=True))
 
@@ -303,16 +363,17 @@ class Stream(CallStream):
         self.final_status = status
         if status is None:
             self.finished = True
-        if self.pending is not None:
-            self.pending.abort(status)
+        if self.abort_inline is not None:
+            self.abort_inline(status)
         elif self.scope is not None:
             self.scope.cancel()
 
     def _end(self, last_frames: bytes) -> None:
         self.finished = True
         if not self.ended:
-            # HAProxy may discard trailers that a RST_STREAM follows, so clients get none if they close their
-            # side after the trailers. What they send until then is ignored.
+            # HAProxy may discard trailers that are followed by RST_STREAM. So the stream is not reset for
+            # clients that close their own side after the trailers, and any data that they send until then is
+            # ignored.
             if _EARLY_PYTHON_CLIENT in self.head.metadata:
                 last_frames += http2.rst_stream(self.id, ErrorCode.NO_ERROR)
             self.connection.reset_by_server(self.id)
@@ -325,10 +386,11 @@ class Stream(CallStream):
         assert not self.responding
         if not self.finished:
             self.responding = True
-            self.flow.write(self._headers_frame(headers.response_headers(metadata), last=False))
+            block = headers.with_metadata(headers.RESPONSE_HEADERS, metadata)
+            self.flow.write(self._headers_frame(block, last=False))
 
     def response_headers(self) -> bytes:
-        """Start the response. Returns the required frame."""
+        """Mark the response as started, and return its HEADERS frame."""
         self.responding = True
         return self._headers_frame(headers.RESPONSE_HEADERS, last=False)
 

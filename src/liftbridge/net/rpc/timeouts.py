@@ -1,6 +1,6 @@
-"""The timeouts of a connection: for the preface, the rest of a frame, a call, or any byte at all.
+"""The timeouts of a client connection: for the preface, incomplete frames, idleness and keepalive PINGs.
 
-The reader records what arrives. One task waits for the first of these timeouts, and returns which one it was.
+The reader records when data arrives, and one task per connection waits for the first timeout to expire.
 """
 
 import enum
@@ -12,17 +12,16 @@ import trio
 from .limits import Limits
 
 
-class Exhausted(enum.Enum):
-    """The event that did not happen in time."""
+class TimeoutKind(enum.Enum):
+    """A timeout of a client connection. The value is the reason that is logged when it expires."""
 
-    PREFACE = enum.auto()
-    REST = enum.auto()
-    """The rest of a frame or header block."""
-    CALLS = enum.auto()
-    SIGN_OF_LIFE = enum.auto()
+    PREFACE = "no HTTP/2 preface in time"
+    INCOMPLETE_FRAME = "a frame or a header block takes too long"
+    IDLE = "no calls for long"
+    KEEPALIVE = "it does not answer"
 
 
-class Timeouts:
+class ConnectionTimeouts:
     """The timeouts of one connection, on Trio's clock."""
 
     __slots__ = ("_incomplete_since", "_limits", "has_settings", "idle_since", "last_received")
@@ -42,32 +41,32 @@ class Timeouts:
     def note_incomplete(self, *, pending: bool, in_block: bool, progress: bool) -> None:
         """Record whether a frame (`pending`) or a header block is incomplete.
 
-        `progress` says that another frame is complete now.
+        `progress` means that the last read completed a frame, which restarts the timeout.
         """
         if not in_block and not pending:
             self._incomplete_since = None
         elif self._incomplete_since is None or (progress and not in_block):
             self._incomplete_since = self.last_received
 
-    async def exhausted(self, ping: Callable[[], None]) -> Exhausted:
-        """Wait until a timeout expires. `ping` asks the client for a response."""
+    async def wait_expired(self, ping: Callable[[], None]) -> TimeoutKind:
+        """Wait until a timeout expires, and return its kind. `ping` sends a keepalive PING to the client."""
         limits = self._limits
         await trio.sleep(limits.preface_timeout)
         if not self.has_settings:
-            return Exhausted.PREFACE
+            return TimeoutKind.PREFACE
         while True:
             now = trio.current_time()
-            asleep = self.last_received + limits.keepalive_interval
+            ping_due = self.last_received + limits.keepalive_interval
             idle = math.inf if self.idle_since is None else self.idle_since + limits.idle_timeout
             begun = self._incomplete_since
             late = math.inf if begun is None else begun + limits.request_timeout
             if now >= late:
-                return Exhausted.REST
+                return TimeoutKind.INCOMPLETE_FRAME
             if now >= idle:
-                return Exhausted.CALLS
-            if now >= asleep:
+                return TimeoutKind.IDLE
+            if now >= ping_due:
                 ping()
                 await trio.sleep_until(now + limits.keepalive_timeout)
                 if self.last_received < now:
-                    return Exhausted.SIGN_OF_LIFE
-            await trio.sleep_until(min(asleep, idle, late, now + limits.request_timeout))
+                    return TimeoutKind.KEEPALIVE
+            await trio.sleep_until(min(ping_due, idle, late, now + limits.request_timeout))

@@ -1,4 +1,4 @@
-"""The TLS handshake with a client: the alert for the client when it fails, and the reason for the log.
+"""The server side of the TLS handshake. A failure produces an alert for the client and a reason for the log.
 
 Tests: tests/cli/test_cli_connection.py.
 """
@@ -13,18 +13,18 @@ _HUNG_UP = "it hangs up during the handshake, as clients do that do not trust th
 
 
 class TlsRefusedError(Exception):
-    """The handshake failed on either side. The text has the reason."""
+    """The TLS handshake was rejected by the server or by the client."""
 
 
-async def shake_hands(connection: SocketConnection, context: ssl.SSLContext) -> None:
+async def accept_tls(connection: SocketConnection, context: ssl.SSLContext) -> None:
     """Start TLS on a new connection.
 
-    Raises TlsRefusedError if the client was refused, which it learns by an alert, or has refused this server.
-    Raises OSError if the connection has ended before, as those of port scans and health checks do.
+    Raises TlsRefusedError if either side rejects the other. Raises OSError if the connection closes before
+    the handshake starts, as it does for port scans and health checks.
     """
     try:
         await connection.start_tls(context)
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # the second before Python 3.11.4
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # the latter before Python 3.11.4
         raise TlsRefusedError(_HUNG_UP) from error
     except ssl.SSLError as error:
         alert = connection.tls_output.read()
