@@ -9,7 +9,12 @@ from types import SimpleNamespace
 
 import trio
 
-from liftbridge.broker.partitions.auto_pause import RETRY_DELAY, AutoPause, is_idle, seconds_until_idle
+from liftbridge.broker.partitions.auto_pause import (
+    RETRY_DELAY,
+    IdlePartitionPauser,
+    is_idle,
+    seconds_until_idle,
+)
 from liftbridge.broker.partitions.partition import State
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
@@ -63,7 +68,7 @@ def test_idle_partition_that_is_moving_is_paused_afterwards():
 
 
 async def test_idle_partitions_of_a_stream_are_paused_together(nursery, autojump_clock):
-    autopause, calls = AutoPause(), []
+    autopause, calls = IdlePartitionPauser(), []
     other = SimpleNamespace(name="other", stream_id=uuid.UUID(int=2), mirror=None)
 
     async def pause(partitions):
@@ -78,7 +83,7 @@ async def test_idle_partitions_of_a_stream_are_paused_together(nursery, autojump
 
 
 async def test_failed_pause_is_retried_after_a_delay(nursery, autojump_clock):
-    autopause, attempts = AutoPause(), []
+    autopause, attempts = IdlePartitionPauser(), []
 
     async def pause(partitions):
         attempts.append(trio.current_time())

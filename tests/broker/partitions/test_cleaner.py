@@ -11,7 +11,7 @@ import trio
 import trio.testing
 from waiting import spin_until
 
-from liftbridge.broker.partitions.cleaner import Cleaner
+from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.partition import State
 from liftbridge.log import BatchBuilder, Log, LogOptions, Throttle
 from liftbridge.proto import api_pb2
@@ -110,7 +110,7 @@ def clock(mock_clock):
 
 @pytest.fixture
 async def cleaner(nursery):
-    cleaner = Cleaner(workers=2, compactions=2, throttle=Throttle(), clock=lambda: NOW)
+    cleaner = LogCleaner(workers=2, compactions=2, throttle=Throttle(), clock=lambda: NOW)
     await nursery.start(cleaner.run)
     return cleaner
 
@@ -277,7 +277,7 @@ async def test_log_closed_during_a_job_is_not_a_failure(clock, cleaner, open_log
 
 
 async def test_stop_waits_for_running_jobs(clock, nursery, open_log):
-    cleaner = Cleaner(workers=2, compactions=2, throttle=Throttle(), clock=lambda: NOW)
+    cleaner = LogCleaner(workers=2, compactions=2, throttle=Throttle(), clock=lambda: NOW)
     ended = trio.Event()
 
     async def run(task_status=trio.TASK_STATUS_IGNORED):
@@ -384,7 +384,7 @@ def stuck():
 
 
 async def started(nursery, throttle, **limits):
-    cleaner = Cleaner(throttle=throttle, clock=lambda: NOW, **limits)
+    cleaner = LogCleaner(throttle=throttle, clock=lambda: NOW, **limits)
     await nursery.start(cleaner.run)
     return cleaner
 

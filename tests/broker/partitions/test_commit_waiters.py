@@ -3,7 +3,7 @@
 import trio
 import trio.testing
 
-from liftbridge.broker.partitions.commit_waiters import SUBSCRIBERS_AT_ONCE, CommitWaiters
+from liftbridge.broker.partitions.commit_waiters import MAX_CALLBACKS_PER_COMMIT, CommitWaiters
 
 
 class Reader:
@@ -53,13 +53,13 @@ async def test_reader_with_a_scheduled_task_is_not_served(nursery):
 
 async def test_commit_serves_a_few_readers_and_wakes_the_rest(nursery):
     readers = CommitWaiters()
-    several = [Reader(readers) for _ in range(SUBSCRIBERS_AT_ONCE + 3)]
+    several = [Reader(readers) for _ in range(MAX_CALLBACKS_PER_COMMIT + 3)]
     for reader in several:
         nursery.start_soon(reader.run)
     await trio.testing.wait_all_tasks_blocked()
     readers.committed()
     await trio.testing.wait_all_tasks_blocked()
-    assert sum(reader.served for reader in several) == SUBSCRIBERS_AT_ONCE
+    assert sum(reader.served for reader in several) == MAX_CALLBACKS_PER_COMMIT
     assert sorted(reader.served + reader.woken for reader in several) == [1] * len(several)
 
 

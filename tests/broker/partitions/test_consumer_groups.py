@@ -12,7 +12,7 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.journal import Journal, JournalError
-from liftbridge.broker.partitions.consumer_groups import ConsumerGroups, Liveness
+from liftbridge.broker.partitions.consumer_groups import ConsumerGroups, MemberHeartbeats
 from liftbridge.core.metadata.operations import ChangeGroupCoordinator, CreateStream, JoinGroup, LeaveGroup
 from liftbridge.core.metadata.placement import Placement
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
@@ -281,7 +281,7 @@ async def test_repeated_joins_and_leaves_take_no_more_disk_space(controller, gro
 
 
 def test_member_timeouts_are_ordered():
-    liveness = Liveness(10.0)
+    liveness = MemberHeartbeats(10.0)
     assert liveness.first() is None
     for place, name in enumerate("abc"):
         liveness.renew(("g", name), float(place))

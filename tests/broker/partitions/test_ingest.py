@@ -2,7 +2,7 @@
 
 from nats_connections import Inbox, connected, publish, start
 
-from liftbridge.broker.partitions.ingest import FLOOD_MESSAGES, Ingest
+from liftbridge.broker.partitions.ingest import FLOOD_MESSAGES, IngestConnection
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
 
@@ -27,7 +27,7 @@ def connection_to(nats, purpose):
 
 async def test_paused_connection_reads_nothing_until_every_partition_resumes(tmp_path):
     with start(tmp_path) as nats:
-        ingest = Ingest(connection_to(nats, "streams"), connection_to(nats, "acks"))
+        ingest = IngestConnection(connection_to(nats, "streams"), connection_to(nats, "acks"))
         one, two, other = Partition(ingest, b"last"), Partition(ingest, b"last"), Inbox()
         async with connected(connection=ingest.connection) as connection, connected(nats.url) as publisher:
             for subject, inbox in (("one", one), ("two", two), ("other", other)):
@@ -53,7 +53,7 @@ async def test_paused_connection_reads_nothing_until_every_partition_resumes(tmp
 
 async def test_lost_nats_connection_is_reported_as_a_problem(tmp_path):
     with start(tmp_path) as nats:
-        ingest = Ingest(connection_to(nats, "streams"), connection_to(nats, "acks"))
+        ingest = IngestConnection(connection_to(nats, "streams"), connection_to(nats, "acks"))
         assert ingest.problem.reason == "the server has no connection to NATS: connecting"
         async with connected(connection=ingest.connection):
             assert ingest.problem is None

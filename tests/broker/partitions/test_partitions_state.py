@@ -5,8 +5,8 @@ import pytest
 from liftbridge.broker.partitions.state import (
     ENDED,
     TRANSITIONS,
-    Event,
     ImpossibleTransitionError,
+    ReplicaEvent,
     State,
     after,
 )
@@ -27,17 +27,17 @@ def test_final_states_have_no_way_back(state):
     "state", [state for state in State if state not in ENDED], ids=lambda state: state.value
 )
 def test_other_states_can_fail_and_end(state):
-    assert after(state, Event.FAILED) is State.OFFLINE
-    for event in (Event.PAUSED, Event.DELETED, Event.MOVED, Event.CLOSED):
+    assert after(state, ReplicaEvent.FAILED) is State.OFFLINE
+    for event in (ReplicaEvent.PAUSED, ReplicaEvent.DELETED, ReplicaEvent.MOVED, ReplicaEvent.CLOSED):
         assert after(state, event) in ENDED
 
 
 def test_only_offline_partitions_are_reopened():
-    assert [state for state in State if Event.REOPENED in TRANSITIONS[state]] == [State.OFFLINE]
+    assert [state for state in State if ReplicaEvent.REOPENED in TRANSITIONS[state]] == [State.OFFLINE]
 
 
 def test_impossible_event_raises_an_error():
     with pytest.raises(
         ImpossibleTransitionError, match="the state offline got an impossible event: it leads"
     ):
-        after(State.OFFLINE, Event.LEADS)
+        after(State.OFFLINE, ReplicaEvent.LEADS)

@@ -9,7 +9,7 @@ from log_helpers import numbered, open_log
 from replicas_support import LIMITS, RECORDS, Cluster
 
 from liftbridge.broker.partitions.partition import State
-from liftbridge.broker.partitions.scrubber import Scrubber
+from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, RangeComparison
 from liftbridge.log import CleaningStoppedError, Throttle
 
@@ -100,13 +100,13 @@ async def scrub(scrubber):
 async def test_each_segment_is_checked_once_per_interval(cluster):
     replica, clock = cluster.replicas["s0"], partial(float, later())
     cluster.replace_log("s2", 3)
-    scrubber = Scrubber([replica], cluster.comparisons["s0"], Throttle(), interval=100.0, clock=clock)
+    scrubber = LogScrubber([replica], cluster.comparisons["s0"], Throttle(), interval=100.0, clock=clock)
     await scrub(scrubber)
     assert scrubber.checked_bytes == sum(each.size for each in replica.log.segments.sealed)
     assert len(replica.differences) == 1
     assert "the offsets 3 to 5" in replica.differences[0]
     assert scrubber.differing_offsets == 3
-    await scrub(Scrubber([replica], cluster.comparisons["s0"], Throttle(), interval=100.0, clock=clock))
+    await scrub(LogScrubber([replica], cluster.comparisons["s0"], Throttle(), interval=100.0, clock=clock))
     read = scrubber.checked_bytes
     await scrubber._check(replica)
     assert scrubber.checked_bytes == read
@@ -115,7 +115,7 @@ async def test_each_segment_is_checked_once_per_interval(cluster):
 async def test_damage_is_reported(cluster):
     replica = cluster.replicas["s1"]
     cluster.lose("s1", 6)
-    scrubber = Scrubber([replica], cluster.comparisons["s1"], Throttle(), interval=100.0, clock=later)
+    scrubber = LogScrubber([replica], cluster.comparisons["s1"], Throttle(), interval=100.0, clock=later)
     await scrub(scrubber)
     assert cluster.damaged == [(0, "scrub")]
     assert scrubber.damaged_segments == 1
@@ -123,7 +123,7 @@ async def test_damage_is_reported(cluster):
 
 async def test_stop_ends_a_slow_check(cluster, nursery):
     throttle = Throttle(1)
-    scrubber = Scrubber(
+    scrubber = LogScrubber(
         [cluster.replicas["s0"]], cluster.comparisons["s0"], throttle, interval=100.0, clock=later
     )
     nursery.start_soon(scrubber.run)

@@ -1,8 +1,8 @@
 """Coordinates streams with the setting `nats-acks` whose subjects overlap.
 
-A publisher takes the first answer. If it names the stream that it expects, and that stream answers on the
-subject, the others store the message silently, like streams without the setting. If it names none, all of
-them answer, so whoever creates the overlap gets a warning.
+A publisher accepts the first ack that it receives. If it names an expected stream, and that stream acks on
+the subject, the other streams store the message without an ack. If it names none, all of them ack, so the
+command that creates such an overlap returns a warning.
 
 Members of one load-balance group do not overlap, because NATS gives each message to only one of them.
 
@@ -20,17 +20,18 @@ from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.core.metadata.validation import shown
 
 
-class AnsweringStreams:
-    """The streams that answer plain NATS messages."""
+class NatsAckStreamIndex:
+    """An index of the streams that ack plain NATS messages (the setting `nats-acks`)."""
 
     def __init__(self, state: ClusterState, config: Config) -> None:
         self._state = state
         self._config = config
-        self._subjects: dict[str, RecordedSubjects] = {}  # on which a stream answers, by its name
+        self._subjects: dict[str, RecordedSubjects] = {}  # acked subjects, by stream name
         self._index = -1
 
     def is_answered_by(self, group: str, name: bytes, subject: bytes) -> bool:
-        """Whether the named stream answers a message that a stream of this load-balance group has got."""
+        """Return whether stream `name` acks a message that a stream in load-balance group `group`
+        has received."""
         stream = self._state.streams.get(name.decode(errors="replace"))
         if stream is None or (group and group == stream.group):
             return False
@@ -41,7 +42,7 @@ class AnsweringStreams:
         return subject.decode() in self._subjects[stream.name]
 
     def overlap_warnings(self, stream: Stream) -> list[str]:
-        """Return a warning if another stream answers some of the messages that this one does."""
+        """Return a warning if another stream acks some of the same messages as `stream`."""
         if not self._answers(stream):
             return []
         index = SubjectIndex()

@@ -1,10 +1,10 @@
-"""Appends messages that another log has stored, with their offsets, timestamps, keys and headers.
+"""Appends messages copied from another log, preserving their offsets, timestamps, keys and headers.
 
-Restores and mirrors do that. Their messages are not published, because consumers have stored the offsets.
+Restores and mirrors use this instead of publishing, because consumers rely on the original offsets.
 
 Invariants:
-- Messages that the log has are skipped, so the same ones may be appended again.
-- The log knows the ids of the copies for the rest of their window, as the original log does.
+- Messages that the log already has are skipped, so appending is idempotent.
+- Copied message ids are deduplicated for the rest of their dedup window, as in the original log.
 
 Tests: tests/system/clustering/test_restoring.py.
 """
@@ -21,17 +21,19 @@ from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.util.words import ADDED_HEADERS
 
 BATCH_BYTES = 256 << 10
-# The largest number of offsets that a partition may leave out between two messages.
-MOST_LEFT_OUT = 1 << 36
+# The largest gap allowed between the offsets of two consecutive messages.
+MAX_OFFSET_GAP = 1 << 36
 
 
 def append_copies(
     leading: LeaderRole, log: Log, messages: Iterable[api_pb2.Message], next_offset: int = 0
 ) -> None:
-    """Append the messages that the log does not have, in batches without gaps. The partition has to refuse
-    new messages. It continues at `next_offset`, if that is behind them.
+    """Append the messages that the log lacks, in batches of consecutive offsets.
 
-    Raises OSError and LogError, and MetadataError for what cannot be stored.
+    The partition must be rejecting publishes. If `next_offset` lies beyond the last message, the log skips
+    ahead to it.
+
+    Raises OSError and LogError, and MetadataError for an invalid message.
     """
     builder = BatchBuilder()
     base = expected = log.next_offset
@@ -69,15 +71,15 @@ def append_copies(
 
 
 def _add(builder: BatchBuilder, message: api_pb2.Message) -> bool:
-    """Add a message to a batch, as its leader had stored it. Returns whether it has headers of its own."""
+    """Add a message to a batch in its originally stored form. Return whether it has user headers."""
     headers, ttl = b"", 0
-    if not all(name in ADDED_HEADERS for name in message.headers):  # most messages have no others
+    if not all(name in ADDED_HEADERS for name in message.headers):  # most messages have no user headers
         own = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
         headers = api_pb2.Message(headers=own).SerializeToString(deterministic=True)
         ttl = max(ttl_of(name, value) for name, value in own.items())
     key = message.key or None
     builder.add_record(
-        # With a key, no value deletes the key.
+        # A key without a value is a tombstone.
         value=None if key and not message.value else message.value,
         timestamp=message.timestamp,
         subject=message.subject.encode(),
@@ -90,6 +92,6 @@ def _add(builder: BatchBuilder, message: api_pb2.Message) -> bool:
 
 
 def _check_gap(before: int, offset: int) -> None:
-    if offset - before > MOST_LEFT_OUT:
+    if offset - before > MAX_OFFSET_GAP:
         missing = offset - before
-        raise invalid(f"{missing} offsets are missing before offset {offset}, more than {MOST_LEFT_OUT}")
+        raise invalid(f"{missing} offsets are missing before offset {offset}, more than {MAX_OFFSET_GAP}")

@@ -1,4 +1,4 @@
-"""Pauses partitions that have received no messages for the time that their stream allows.
+"""Pauses partitions that have received no messages for their stream's auto-pause time.
 
 The task of a leader sleeps until the earliest time at which its partition can be idle, and messages do not
 wake it. So a busy partition costs one check per period. Partitions of a stream that become idle together are
@@ -22,11 +22,12 @@ import trio
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# The delay after an error, and the shortest one for partitions that something else keeps open.
+# The delay after a pause attempt, and the minimum check interval while subscribers or a reassignment prevent
+# a pause.
 RETRY_DELAY = 1.0
 
 PauseIdle = Callable[[Sequence[Partition]], Awaitable[None]]
-"""Pauses those of the given partitions of one stream that are still idle."""
+"""A function that pauses the given partitions of one stream if they are still idle."""
 
 logger = logging.getLogger("liftbridge.autopause")
 
@@ -37,8 +38,10 @@ def is_idle(partition: Partition) -> bool:
 
 
 def seconds_until_idle(partition: Partition) -> float:
-    """Return when to check a partition again, unless its role or its settings change. At most 0 if it is
-    idle."""
+    """Return the seconds until a partition may become idle, or at most 0 if it is idle now.
+
+    The result holds until the partition's role or settings change.
+    """
     settings, limit = partition.settings, partition.settings.auto_pause_time / 1e9
     if not limit or partition.state is not State.LEADING or partition.closing:
         return inf
@@ -50,8 +53,8 @@ def seconds_until_idle(partition: Partition) -> float:
     return max(remaining, RETRY_DELAY) if partition.model.moving else remaining
 
 
-class AutoPause:
-    """Combines the requests of idle partitions by stream, while `run` runs."""
+class IdlePartitionPauser:
+    """A task (`run`) that pauses idle partitions, with one metadata operation per stream."""
 
     def __init__(self) -> None:
         self._requests: defaultdict[uuid.UUID, tuple[list[Partition], trio.Event]]
@@ -59,7 +62,7 @@ class AutoPause:
         self._wakeup = trio.Event()
 
     async def request(self, partition: Partition) -> None:
-        """Have a partition paused if it stays idle. Returns when another request may follow."""
+        """Request that a partition be paused if it stays idle, and wait until another request is allowed."""
         partitions, done = self._requests[partition.stream.stream_id]
         partitions.append(partition)
         self._wakeup.set()

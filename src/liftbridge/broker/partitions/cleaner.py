@@ -1,8 +1,8 @@
 """Retention and compaction of all partitions of this server.
 
 One cleaner serves all partitions. They wait in a heap, ordered by when they are due, so an idle partition
-costs one entry and a short check per interval. The first check comes after a random part of the interval.
-Otherwise all partitions of a server that has just started would be due together.
+costs one entry and a short check per interval. The first check happens after a random fraction of the
+interval. Otherwise all partitions of a server that has just started would be due together.
 
 The leader decides about retention, so only its clock counts. Followers remove what lies before the start of
 the leader's log. Each replica is compacted separately.
@@ -17,7 +17,7 @@ partition then joins a queue for compaction, which may take minutes. Removal and
 threads, so long compactions do not delay the removal. All compactions share a limit of bytes per second.
 
 A compaction processes as many keys as its memory allows. If keys remain, the partition is due again at once,
-behind all partitions that wait already.
+after the partitions that are already waiting.
 
 Invariants:
 - At most one job at a time works on a partition, and none starts after `discard`.
@@ -49,83 +49,79 @@ from liftbridge.log import CleaningStoppedError, LogClosedError, LogError, Throt
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 
 _CLEANED = (State.LEADING, State.FOLLOWING)
-STEPS = 100
-"""The number of steps in an interval. Partitions that are due in the same step are checked together, because
-waking up costs more than a check."""
+STEPS_PER_INTERVAL = 100
+"""Due times are rounded up to this fraction of the interval, so that many partitions are checked together.
+Waking up costs more than a check."""
 FIRST_RETRY_DELAY = 0.25
 LOG_INTERVAL = 60.0
 """Removals are logged at most this often: a busy log with a size limit loses many segments a second."""
 
+logger = logging.getLogger("liftbridge.cleaner")
+
 
 @dataclass(eq=False, slots=True)
-class _Entry:
+class _CleanerEntry:
     """A partition that is registered with the cleaner."""
 
     partition: Partition
     discarded: bool = False
     idle: trio.Event | None = None  # set at the end of the running job; None without one
-    unfinished: bool = False  # the last compaction has left keys
-    due: _Due | None = None  # where it is in the heap; None while it is at work or waits for compaction
-    hastened: bool = False  # the next job is due at the end of the present one
+    unfinished: bool = False  # the last compaction could not process all keys
+    due: _ScheduledJob | None = None  # its heap item; None during a job or while queued for compaction
+    hastened: bool = False  # run the next job as soon as the current one ends
     retry_delay: float = FIRST_RETRY_DELAY  # until the next check of a log that exceeds its limits
     quiet_until: float = -inf  # removals are not logged before this time
 
 
 @dataclass(order=True, slots=True)
-class _Due:
+class _ScheduledJob:
     """The time at which the next job of a partition may start, by Trio's clock."""
 
     time: float
-    entry: _Entry = field(compare=False)
+    entry: _CleanerEntry = field(compare=False)
 
     @property
     def valid(self) -> bool:
-        """Whether the job is still wanted, at this time."""
+        """Whether the job has been neither rescheduled nor cancelled."""
         return self.entry.due is self and not self.entry.discarded
 
 
-class Cleaner:
-    """Cleans the registered partitions while `run` runs.
+class LogCleaner:
+    """The scheduler of retention and compaction for all partitions on a server. `run` is its task.
 
     Arguments:
-        workers: the maximum number of threads that remove segments, and of those that compact.
-        compactions: a lower maximum for those that compact.
+        workers: the maximum number of retention threads, and also of compaction threads.
+        compactions: an additional limit on the number of compaction threads.
         throttle: limits the bytes per second of all compactions.
         clock: returns ns since the epoch.
     """
 
     def __init__(
-        self,
-        *,
-        workers: int,
-        compactions: int,
-        throttle: Throttle,
-        clock: Callable[[], int] = time.time_ns,
+        self, *, workers: int, compactions: int, throttle: Throttle, clock: Callable[[], int] = time.time_ns
     ) -> None:
         self._clock = clock
         self._throttle = throttle
         self._removers = trio.CapacityLimiter(workers)
         self._compactors = trio.CapacityLimiter(min(workers, compactions))
-        self._entries: dict[Partition, _Entry] = {}
-        self._heap: list[_Due] = []
+        self._entries: dict[Partition, _CleanerEntry] = {}
+        self._heap: list[_ScheduledJob] = []
         self._wake = trio.Event()
-        self._queue: list[_Entry] = []  # partitions to compact, in order of arrival
+        self._queue: list[_CleanerEntry] = []  # partitions to compact, in order of arrival
         self._queue_changed = trio.Event()
         self._compacting: Counter[uuid.UUID] = Counter()  # running compactions by stream
         self._scope = trio.CancelScope()
-        self._logger = logging.getLogger("liftbridge.cleaner")
 
     def add(self, partition: Partition) -> None:
-        """Clean a partition from now on, in the interval `cleaner_interval` of its settings."""
+        """Register a partition, which is then cleaned once per `cleaner_interval` of its settings."""
         if partition in self._entries:
             return
-        entry = self._entries[partition] = _Entry(partition)
+        entry = self._entries[partition] = _CleanerEntry(partition)
         # A partial would take twice as much memory in each replica.
         partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
-        self._schedule(entry, random.random() * _interval(partition))  # noqa: S311  # spreads load, no secret
+        self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
 
     def _on_segment_full(self, partition: Partition) -> None:
-        if _is_watched(partition):
+        if _has_urgent_size_limit(partition):
             self.hasten(partition)
 
     def hasten(self, partition: Partition) -> None:
@@ -149,12 +145,12 @@ class Cleaner:
             if entry.idle is None:
                 self._forget(entry)
 
-    def _forget(self, entry: _Entry) -> None:
+    def _forget(self, entry: _CleanerEntry) -> None:
         del self._entries[entry.partition]
         self._forget_outdated()
 
     def _forget_outdated(self) -> None:
-        # An entry may be due only in hours, and must not stay in memory until then.
+        # Stale heap items may not be due for hours, and would keep their partitions in memory until then.
         if len(self._heap) > 2 * len(self._entries) + 64:
             self._heap = [due for due in self._heap if due.valid]
             heapq.heapify(self._heap)
@@ -184,7 +180,7 @@ class Cleaner:
         self._throttle.stop()
         self._scope.cancel()
 
-    def _schedule(self, entry: _Entry, delay: float) -> None:
+    def _schedule(self, entry: _CleanerEntry, delay: float) -> None:
         partition = entry.partition
         if entry.hastened:
             entry.hastened = False
@@ -192,24 +188,24 @@ class Cleaner:
             return
         if (
             entry.retry_delay < delay
-            and _is_watched(partition)
+            and _has_urgent_size_limit(partition)
             and partition.data.log.maintenance.exceeds_limits()
         ):
             self._push(entry, trio.current_time() + entry.retry_delay)
             entry.retry_delay *= 2
             return
-        step = _interval(partition) / STEPS
+        step = _interval(partition) / STEPS_PER_INTERVAL
         self._push(entry, ceil((trio.current_time() + delay) / step) * step)
 
-    def _push(self, entry: _Entry, time: float) -> None:
-        due = entry.due = _Due(time, entry)
+    def _push(self, entry: _CleanerEntry, time: float) -> None:
+        due = entry.due = _ScheduledJob(time, entry)
         heapq.heappush(self._heap, due)
         if self._heap[0] is due:
             self._wake.set()
             self._wake = trio.Event()
 
     @contextmanager
-    def _at_work(self, entry: _Entry) -> Iterator[None]:
+    def _running_job(self, entry: _CleanerEntry) -> Iterator[None]:
         entry.idle = trio.Event()
         try:
             yield
@@ -227,7 +223,7 @@ class Cleaner:
             await trio.lowlevel.checkpoint()
             entry = await self._next_due()
             partition = entry.partition
-            with self._at_work(entry):
+            with self._running_job(entry):
                 await self._retain(entry)
                 partition.data.shrink_buffers()
             if entry.discarded:
@@ -238,7 +234,7 @@ class Cleaner:
             else:
                 self._schedule(entry, _interval(partition))
 
-    async def _next_due(self) -> _Entry:
+    async def _next_due(self) -> _CleanerEntry:
         """Wait until a partition is due, and return it."""
         while True:
             while self._heap and not self._heap[0].valid:
@@ -251,12 +247,12 @@ class Cleaner:
             with trio.CancelScope(deadline=due):
                 await self._wake.wait()
 
-    async def _retain(self, entry: _Entry) -> None:
+    async def _retain(self, entry: _CleanerEntry) -> None:
         partition = entry.partition
         if partition.state not in _CLEANED:
             return
         log, committed = partition.data.log.maintenance, partition.data.high_watermark + 1
-        # Purged messages cannot be read any more. Here the segments go that have no others.
+        # Purged messages are already unreadable. This removes the segments that contain nothing else.
         start = min(partition.model.purged, committed)
         now = self._clock()
         retains = partition.state is State.LEADING and log.needs_retention(now)
@@ -276,13 +272,13 @@ class Cleaner:
         except LogError as error:
             partition.data.fail(f"the log failed: {error}")
         except OSError as error:
-            self._logger.error("%s: retention failed and will be repeated: %s", partition, error)  # noqa: TRY400
+            logger.error("%s: retention failed and will be repeated: %s", partition, error)  # noqa: TRY400
         else:
             if removed and trio.current_time() >= entry.quiet_until:
                 entry.quiet_until = trio.current_time() + min(_interval(partition), LOG_INTERVAL)
-                self._logger.info("%s: retention removed %d segments", partition, removed)
+                logger.info("%s: retention removed %d segments", partition, removed)
             if partition.leading is not None and partition.leading.followers is not None:
-                partition.leading.followers.offer()  # without new messages, nothing else sends the new start
+                partition.leading.followers.offer()  # send the new start offset even if the log is idle
 
     # -- compaction --------------------------------------------------------------------------------------
 
@@ -293,7 +289,7 @@ class Cleaner:
             stream = partition.stream.stream_id
             self._compacting[stream] += 1
             try:
-                with self._at_work(entry):
+                with self._running_job(entry):
                     entry.unfinished = await self._compact(partition, go_on=entry.unfinished)
             finally:
                 self._compacting[stream] -= 1
@@ -301,7 +297,7 @@ class Cleaner:
             if not entry.discarded:
                 self._schedule(entry, 0 if entry.unfinished else _interval(partition))
 
-    async def _next_queued(self) -> _Entry:
+    async def _next_queued(self) -> _CleanerEntry:
         """Wait for the next partition that may be compacted, and return it."""
         while True:
             self._queue = [entry for entry in self._queue if not entry.discarded]
@@ -333,33 +329,26 @@ class Cleaner:
         except LogError as error:
             partition.data.fail(f"the log failed: {error}")
         except OSError as error:
-            self._logger.error("%s: compaction failed and will be repeated: %s", partition, error)  # noqa: TRY400
+            logger.error("%s: compaction failed and will be repeated: %s", partition, error)  # noqa: TRY400
         else:
             for offset in done.damaged:
                 partition.report_damage(offset, "cleaner")
             if done.records_removed:
                 partition.data.messages_changed()
-                self._logger.info(
-                    "%s: compaction removed %d messages; %d segments became %d%s",
-                    partition,
-                    done.records_removed,
-                    done.segments_before,
-                    done.segments_after,
-                    "; it continues, because the keys exceed streams.compact.memory"
-                    if done.unfinished
-                    else "",
-                )
+                text = "%s: compaction removed %d messages; %d segments became %d"
+                if done.unfinished:
+                    text += "; it continues, because the keys exceed streams.compact.memory"
+                logger.info(text, partition, done.records_removed, done.segments_before, done.segments_after)
             return done.unfinished
         return False
 
 
-def _is_watched(partition: Partition) -> bool:
-    """Whether a log has a limit by bytes or messages, and is too large to wait for the interval."""
+def _has_urgent_size_limit(partition: Partition) -> bool:
+    """Return whether a log has a size or message limit and is large enough to be checked between
+    intervals."""
     options = partition.settings.log
-    limited = options.retention_max_bytes or options.retention_max_messages
-    return (
-        bool(limited) and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES
-    )
+    limited = bool(options.retention_max_bytes or options.retention_max_messages)
+    return limited and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES
 
 
 def _interval(partition: Partition) -> float:

@@ -1,15 +1,16 @@
-"""The tasks that wait for a partition to change, such as those of subscriptions.
+"""Lets tasks, such as those of subscriptions, wait for commits and other changes of a partition.
 
-Waking a task for each message would cost more than the message itself: it takes a pass of the event loop to
-read it, and another one to send it. So a subscription that has sent all committed messages registers a
-callback, and its task sleeps. The commit calls the callback, which sends the next messages. The task is woken
-for everything else: a change of the partition's state, a client that does not read, or data that is not in
-memory.
+Waking a task for each message would cost more than the message itself: it takes one event loop iteration to
+read the message, and another one to send it. So a subscription that has sent all committed messages registers
+a callback, and its task sleeps. The commit calls the callback, which sends the next messages. The task is
+woken for everything else: a change of the partition's state, a client that does not read, or data that is not
+in memory.
 
 Invariants:
-- A waiting task is woken once, by a change.
+- Each wait ends with exactly one wakeup.
 - The task sleeps while its callback runs, so they never send at the same time.
-- One commit calls a limited number of callbacks, because they delay the event loop. It wakes the other tasks.
+- A commit runs a limited number of callbacks, because they block the event loop. The remaining tasks are
+  woken instead.
 """
 
 from __future__ import annotations
@@ -19,15 +20,16 @@ from typing import Any
 
 import trio
 
-SUBSCRIBERS_AT_ONCE = 16
+MAX_CALLBACKS_PER_COMMIT = 16
 
 OnCommit = Callable[[], bool]
-"""Sends the messages that were just committed. Returns False if the waiting task has to do it. It does not
-raise, and it does not wake or cancel tasks that wait for the partition."""
+"""A callback that sends newly committed messages, or returns False to leave that to the waiting task. It must
+not raise, nor wake or cancel tasks that wait for the partition."""
 
 
 class CommitWaiters:
-    """The tasks that wait for one partition. `waiting` always is the same object, so C can check it."""
+    """The tasks that wait for commits on one partition. `waiting` is never rebound, because C
+    code holds it."""
 
     __slots__ = ("waiting",)
 
@@ -48,12 +50,12 @@ class CommitWaiters:
     def committed(self) -> None:
         """Notify the waiting tasks that the high watermark has moved."""
         for number, (task, on_commit) in enumerate(list(self.waiting.items())):
-            if number >= SUBSCRIBERS_AT_ONCE or on_commit is None or not on_commit():
+            if number >= MAX_CALLBACKS_PER_COMMIT or on_commit is None or not on_commit():
                 del self.waiting[task]
                 trio.lowlevel.reschedule(task)
 
     def wake(self) -> None:
-        """Wake all waiting tasks, because something else has changed."""
+        """Wake all waiting tasks after a change other than a commit."""
         for task in self.waiting:
             trio.lowlevel.reschedule(task)
         self.waiting.clear()

@@ -6,13 +6,13 @@ removes a member after `groups.consumer.timeout` without one. The controller cou
 does not respond, and chooses another one.
 
 Heartbeat times are only in memory, by the clock of this server. After a restart, all members have the full
-timeout again, so the outage of a server removes nobody. One task watches all members. They all have the same
-timeout, so they are ordered by their last heartbeat, and the task sleeps until the first expires.
+timeout again, so a server outage does not expire any member. One task watches all members. They all have the
+same timeout, so they are ordered by their last heartbeat, and the task sleeps until the first expires.
 
 Invariants:
 - All members of groups that this server coordinates are watched, and no others.
-- A member is removed only if it is still silent when the operation is created, and only in the membership
-  that has expired.
+- A member is removed only if it is still expired when the operation is created, and never after
+  it has rejoined.
 - This server sends joins and leaves to the controller one at a time, so other operations can come between
   them.
 """
@@ -29,7 +29,7 @@ from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import answer, answer_not_controller, answer_refused
-from liftbridge.broker.partitions.group_fencing import Fences
+from liftbridge.broker.partitions.group_fencing import ConsumerGroupFencing
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.coordinator_reports import CoordinatorReports
 from liftbridge.core.metadata.groups import (
@@ -51,43 +51,43 @@ from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 REPORT = "group.report"
-# The maximum number of waiting joins, leaves and changes of coordinators.
+# The maximum number of queued joins, leaves and coordinator changes.
 MAX_WAITING = 2_048
-# If the task wakes up later than this share of the timeout, the process was suspended, and heartbeats may
-# wait in its sockets.
-LATE = 0.25
+# If the expiry task oversleeps by this fraction of the timeout, the process was suspended, and unread
+# heartbeats may be waiting in its sockets.
+SUSPENSION_FRACTION = 0.25
 
 logger = logging.getLogger("liftbridge.groups")
 
 MemberKey = tuple[str, str]  # group id and consumer id
 
 
-class Liveness:
-    """The last heartbeats of members, the oldest first. Times are in seconds."""
+class MemberHeartbeats:
+    """The time of the last heartbeat of each consumer group member, oldest first, in seconds."""
 
     def __init__(self, timeout: float) -> None:
         self.timeout = timeout
         self._last_requests: OrderedDict[MemberKey, float] = OrderedDict()
 
-    def __contains__(self, who: MemberKey) -> bool:
-        return who in self._last_requests
+    def __contains__(self, key: MemberKey) -> bool:
+        return key in self._last_requests
 
-    def renew(self, who: MemberKey, now: float) -> None:
+    def renew(self, key: MemberKey, now: float) -> None:
         """Record a heartbeat, or start to watch a member."""
-        self._last_requests[who] = now
-        self._last_requests.move_to_end(who)
+        self._last_requests[key] = now
+        self._last_requests.move_to_end(key)
 
-    def forget(self, who: MemberKey) -> None:
+    def forget(self, key: MemberKey) -> None:
         """Stop watching a member."""
-        self._last_requests.pop(who, None)
+        self._last_requests.pop(key, None)
 
     def renew_all(self, now: float) -> None:
         """Give all members the full timeout again."""
         self._last_requests = OrderedDict.fromkeys(self._last_requests, now)
 
-    def is_silent(self, who: MemberKey, now: float) -> bool:
+    def is_silent(self, key: MemberKey, now: float) -> bool:
         """Whether a member is watched and its timeout has expired."""
-        return who in self._last_requests and now >= self._last_requests[who] + self.timeout
+        return key in self._last_requests and now >= self._last_requests[key] + self.timeout
 
     def first(self) -> tuple[MemberKey, float] | None:
         """Return the member that expires first, and when. None if no member is watched."""
@@ -96,19 +96,19 @@ class Liveness:
 
 
 class ConsumerGroups:
-    """The consumer groups of the cluster, from the view of this server.
+    """The handler for consumer group requests, which also expires members that stop sending heartbeats.
 
     Attributes:
         consumer_timeout, coordinator_timeout: the configured timeouts, in ns.
-        fences: ensure that one subscription of a group reads a partition.
+        fences: ensures that only one subscription per group reads each partition.
     """
 
     def __init__(self, controller: Controller, config: GroupsConfig) -> None:
         self.consumer_timeout = config.consumer_timeout
         self.coordinator_timeout = config.coordinator_timeout
-        self.fences = Fences(controller.state)
+        self.fences = ConsumerGroupFencing(controller.state)
         self._controller = controller
-        self._liveness = Liveness(config.consumer_timeout / 1e9)
+        self._liveness = MemberHeartbeats(config.consumer_timeout / 1e9)
         self._reports = CoordinatorReports(config.coordinator_timeout / 1e9)
         self._refresh = CoalescedCall(controller.refresh)
         self._gate = trio.Lock()
@@ -129,8 +129,8 @@ class ConsumerGroups:
         """Add a consumer to a group, which is created if necessary. Returns the group.
 
         Arguments:
-            instance: tells this run of the consumer from others.
-            replace: whether it takes the place of another run that is still a member.
+            instance: distinguishes this process from others with the same consumer id.
+            replace: whether to replace an existing member with the same consumer id.
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
@@ -145,7 +145,7 @@ class ConsumerGroups:
             chosen = JoinGroup(group_id, consumer_id, wanted, coordinator, instance, replaced)
             if state.permits(chosen):
                 return chosen
-            # Without an instance, earlier versions know it. They refuse a consumer that is a member.
+            # Older servers only understand the operation without an instance, and reject an existing member.
             return JoinGroup(group_id, consumer_id, wanted, coordinator)
 
         if instance:
@@ -154,8 +154,8 @@ class ConsumerGroups:
             group = self._controller.state.groups.get(group_id)
             member = None if group is None else group.members.get(consumer_id)
             if group is not None and member is not None and member.instance == instance:
-                return group  # the answer to the first attempt was lost
-        return await self._decide(make)
+                return group  # a retry whose first response was lost
+        return await self._commit(make)
 
     async def leave(self, group_id: str, consumer_id: str, instance: str = "") -> None:
         """Remove a consumer from its group.
@@ -168,7 +168,7 @@ class ConsumerGroups:
             member = _member(self._group(group_id), consumer_id, instance)
             return LeaveGroup(group_id, consumer_id, member.joined)
 
-        await self._decide(make)
+        await self._commit(make)
 
     def assignments(self, group_id: str, consumer_id: str, epoch: int, instance: str = "") -> Member:
         """Return the assignment of a consumer. Only the coordinator answers. A successful call counts as a
@@ -182,10 +182,10 @@ class ConsumerGroups:
             text = f"this server is not the coordinator of group {shown(group_id)}; ask {group.coordinator!r}"
             raise NotResponsibleError(group.coordinator, text)
         if instance and consumer_id in group.members:
-            _member(group, consumer_id, instance)  # it need not ask for the new epoch
+            _member(group, consumer_id, instance)  # report a replaced instance before a stale epoch
         _check_epoch(group, epoch)
         member = _member(group, consumer_id, instance)
-        if (group_id, consumer_id) not in self._liveness:  # it is being removed
+        if (group_id, consumer_id) not in self._liveness:  # the member has expired and is being removed
             raise refused(
                 f"consumer {shown(consumer_id)} was silent for too long and leaves group {shown(group_id)}; "
                 "join it again"
@@ -208,8 +208,8 @@ class ConsumerGroups:
             raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
     async def report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:
-        """Report that the coordinator of a group does not respond. When more than half of the members do,
-        another one is chosen.
+        """Record a member's report that its coordinator is unresponsive. A majority triggers a
+        new coordinator.
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
@@ -223,7 +223,7 @@ class ConsumerGroups:
         await self._controller.ask_leader(REPORT, report.SerializeToString())
 
     async def answer_report(self, payload: bytes) -> bytes:
-        """Answer another broker that forwards a report. Raises DecodeError if the payload is not a report."""
+        """Handle a report that another server has forwarded. Raises DecodeError for an invalid payload."""
         report = internal_pb2.CoordinatorReport.FromString(payload)
         if not self._controller.is_leader:
             return answer_not_controller()
@@ -264,7 +264,7 @@ class ConsumerGroups:
             logger.warning(
                 "most members of group %s report that coordinator %s is gone", group_id, coordinator
             )
-            await self._decide(make)
+            await self._commit(make)
 
     # -- silent members ----------------------------------------------------------------------------------
 
@@ -280,30 +280,28 @@ class ConsumerGroups:
                 self._watched = trio.Event()
                 await self._watched.wait()
                 continue
-            who, due = first
+            key, due = first
             if trio.current_time() < due:
                 await trio.sleep_until(due)
                 late = trio.current_time() - due
-                if late > LATE * self._liveness.timeout:
-                    logger.warning(
-                        "this server was suspended for %.1f s; all consumers have the full timeout again",
-                        late,
-                    )
+                if late > SUSPENSION_FRACTION * self._liveness.timeout:
+                    text = "this server was suspended for %.1f s; all consumers have the full timeout again"
+                    logger.warning(text, late)
                     self._liveness.renew_all(trio.current_time())
             else:
-                await self._remove(who)
+                await self._remove(key)
 
-    async def _remove(self, who: MemberKey) -> None:
-        """Remove a silent member. After an error, it gets another timeout."""
-        group_id, consumer_id = who
+    async def _remove(self, key: MemberKey) -> None:
+        """Remove an expired member. If that fails, the member gets another full timeout."""
+        group_id, consumer_id = key
 
         def make(_: ClusterState) -> LeaveGroup | None:
-            if not self._liveness.is_silent(who, trio.current_time()):
+            if not self._liveness.is_silent(key, trio.current_time()):
                 return None  # a heartbeat has arrived
-            member = self._group(group_id).members.get(consumer_id)
-            if member is None:
-                raise not_a_member(self._group(group_id), consumer_id)
-            self._liveness.forget(who)
+            group = self._group(group_id)
+            if (member := group.members.get(consumer_id)) is None:
+                raise not_a_member(group, consumer_id)
+            self._liveness.forget(key)
             return LeaveGroup(group_id, consumer_id, member.joined, expired=True)
 
         try:
@@ -311,20 +309,16 @@ class ConsumerGroups:
         except MetadataError as error:
             group = self._controller.state.groups.get(group_id)
             if group is None or consumer_id not in group.members:
-                self._liveness.forget(who)  # it has left after all
+                self._liveness.forget(key)  # the member is gone despite the error
                 return
-            self._liveness.renew(who, trio.current_time())
+            self._liveness.renew(key, trio.current_time())
             if not self._removal_fails:  # log this once, not for every member
                 logger.error("silent consumers cannot be removed: %s", error)  # noqa: TRY400
             self._removal_fails = True
         else:
             self._removal_fails = False
-            logger.info(
-                "consumer %s of group %s was silent for %.1f s and has been removed",
-                consumer_id,
-                group_id,
-                self._liveness.timeout,
-            )
+            text = "consumer %s of group %s was silent for %.1f s and has been removed"
+            logger.info(text, consumer_id, group_id, self._liveness.timeout)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Handle an operation that the controller has applied."""
@@ -352,8 +346,8 @@ class ConsumerGroups:
             else:
                 self._liveness.forget((group.group_id, consumer_id))
 
-    def _renew(self, who: MemberKey) -> None:
-        self._liveness.renew(who, trio.current_time())
+    def _renew(self, key: MemberKey) -> None:
+        self._liveness.renew(key, trio.current_time())
         self._watched.set()
 
     # -- helpers -----------------------------------------------------------------------------------------
@@ -370,8 +364,8 @@ class ConsumerGroups:
             raise no_such_group(group_id)
         return group
 
-    async def _decide(self, make: Callable[[], Operation]) -> Group:
-        """Commit an operation on a group, after the earlier ones of this server."""
+    async def _commit(self, make: Callable[[], Operation]) -> Group:
+        """Commit a group operation, after those that this server has queued earlier."""
         # Refuse an invalid operation without waiting.
         try:
             self._controller.state.check(make())

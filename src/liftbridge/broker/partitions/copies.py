@@ -1,11 +1,11 @@
 """Sends NATS a copy of each message that a leader has stored directly (`direct_paths.py`).
 
-Other subscribers of the subject get these copies. The poller sends them together when it rests: while their
-messages are synced, or after five milliseconds at most. They stay here until a PONG shows that NATS has them.
-If the connection is lost before, the next one sends them again.
+The copies are for other NATS subscribers of the subject. The poller sends them in batches when it is idle,
+for example during an fsync, and after at most five milliseconds. They stay queued until a PONG confirms that
+NATS has them, and are resent if the connection is lost first.
 
 Invariants:
-- Copies and the messages that go through NATS leave in the order in which this server took them.
+- Copies and the messages that go through NATS leave in the order in which this server accepted them.
 - While the queue is full, new messages go through NATS.
 
 Tests: tests/system/server/test_server_direct.py.
@@ -21,39 +21,42 @@ from liftbridge.native._wire import MAX_UNCONFIRMED_BYTES, CopyQueue
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.sockets import Turn
 
-# The pause before a PING, so that one confirms many copies. Each delays the messages that arrive meanwhile.
-CONFIRM_SECONDS = 0.1
-# After so many bytes the pause is shorter, so that the queue does not fill.
-MANY_BYTES = MAX_UNCONFIRMED_BYTES // 32
-CONFIRM_MANY_SECONDS = 0.02
+# The delay before a PING, so that one PING confirms many copies. Every PING delays concurrent messages.
+CONFIRM_DELAY = 0.1
+# With this many unconfirmed bytes, the shorter delay is used so that the queue does not fill up.
+BUSY_BYTES = MAX_UNCONFIRMED_BYTES // 32
+BUSY_CONFIRM_DELAY = 0.02
 
 logger = logging.getLogger("liftbridge.nats.publishes")
 
 
-class Copies(CopyQueue):
-    """The copies for one connection. Call `run`, and `lose` when the connection was lost."""
+class NatsCopyQueue(CopyQueue):
+    """The queue of NATS copies of directly stored messages.
+
+    The owner must run the task `run`, and call `lose` when the connection is lost.
+    """
 
     def __init__(self, connection: NatsConnection, turn: Turn) -> None:
         super().__init__(turn, connection.writer)
         self._connection = connection
         self._added = trio.Event()
         self._confirmed = trio.Event()
-        self._reported = 0  # of `dropped`
+        self._reported = 0  # the value of `dropped` that was last logged
 
     def wake(self) -> None:
-        """The queue has got its first copy."""
+        """Wake the task `run`. The base class calls this when the queue becomes non-empty."""
         self._added.set()
 
     async def run(self) -> None:
-        """Have the copies confirmed, until cancelled."""
-        many = False
+        """Periodically confirm with a PING that NATS has received the copies, until cancelled."""
+        busy = False
         while True:
             while not self.count:
                 self._confirmed.set()
                 self._added = trio.Event()
                 await self._added.wait()
-            await trio.sleep(CONFIRM_MANY_SECONDS if many else CONFIRM_SECONDS)
-            many = self.size >= MANY_BYTES
+            await trio.sleep(BUSY_CONFIRM_DELAY if busy else CONFIRM_DELAY)
+            busy = self.size >= BUSY_BYTES
             await self._connection.wait_connected()
             await self._confirm()
             self._report_dropped()
@@ -64,8 +67,8 @@ class Copies(CopyQueue):
         try:
             await self._connection.flush()
         except NatsUnavailableError:
-            return  # the connection logs that, and `run` tries again
-        if self.generation == generation:  # otherwise the PONG is that of another connection
+            return  # the connection logs the error, and `run` retries
+        if self.generation == generation:  # otherwise the PONG came from a new connection
             self.confirm(size, count)
 
     def _report_dropped(self) -> None:

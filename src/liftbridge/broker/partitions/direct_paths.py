@@ -1,10 +1,10 @@
 """Decides which messages a leader stores directly, without the trip through NATS.
 
 A message of a gRPC client goes to NATS, which delivers it to the leader of its partition. If that leader is
-the server that took the message, the trip wakes two processes in vain. So the leader stores the message at
-once, as if NATS had delivered it, and NATS gets a copy afterwards (`copies.py`).
+the server that took the message, the round trip wakes two processes for nothing. So the leader stores the
+message at once, as if NATS had delivered it, and NATS gets a copy afterwards (`copies.py`).
 
-The result has to be that of the trip. So a message goes through NATS unless all of this holds:
+The outcome must be the same as through NATS, so the direct path is used only if all of these conditions hold:
 
 | condition | who checks it |
 |---|---|
@@ -17,15 +17,16 @@ The result has to be that of the trip. So a message goes through NATS unless all
 
 `DirectPath` and `CopyQueue` are in `native/wire/direct.pxi`.
 
-NATS delivers the copy to the leader, too. Its mark names the partition, and every leader of that partition
-drops it, also a later one. If the log of a later leader lacks the message, it was lost with its leader, like
-one that NATS had delivered there. Its publisher may have sent it again, so the copy must not be stored.
+NATS also delivers the copy back to the leader. The copy carries a mark that identifies the partition, and
+every current or future leader of that partition drops it. If a later leader's log lacks the message, it was
+lost with the old leader, as a message delivered by NATS would have been. The publisher may have resent it, so
+the copy must not be stored.
 
-The option `echo: false` of NATS could save that delivery, if the copies left on the connection that has the
-subscriptions. But only their return shows that NATS still permits and routes the subject, and on a second
-connection they could overtake the messages that go through NATS.
+The NATS option `echo: false` could avoid that delivery if the copies were sent on the subscribing connection.
+However, only the returning copies prove that NATS still permits and routes the subject, and copies on a
+second connection could overtake messages that go through NATS.
 
-Invariant: the messages that one server takes for a partition are stored in that order, whichever way they go.
+Invariant: the messages that one server accepts for a partition are stored in that order, on either path.
 
 Tests: tests/system/server/test_server_direct.py, tests/system/clustering/test_direct_publishing.py.
 """
@@ -34,7 +35,7 @@ from __future__ import annotations
 
 import secrets
 
-from liftbridge.broker.partitions.copies import Copies
+from liftbridge.broker.partitions.copies import NatsCopyQueue
 from liftbridge.core.metadata.features import MARKS_LEVEL
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.state import ClusterState
@@ -42,32 +43,34 @@ from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.native._wire import DirectPath, PartitionSink, PlainRoute, RouteTable
 
 
-class DirectPaths:
-    """The direct paths of the partitions that this server leads."""
+class DirectPathRegistry:
+    """The registry of direct paths, on which this server stores publishes without a round trip
+    through NATS."""
 
-    def __init__(self, routes: RouteTable, copies: Copies) -> None:
+    def __init__(self, routes: RouteTable, copies: NatsCopyQueue) -> None:
         self._routes = routes
         self._copies = copies
         self._index = SubjectIndex()
         self._only: dict[str, bool] = {}  # results of `is_only_recorder`
 
     def enable(self, state: ClusterState) -> None:
-        """Allow direct paths once no server can lead that would store a copy."""
+        """Enable direct paths once every server in the cluster recognizes and drops marked copies."""
         self._copies.enabled = state.feature_level >= MARKS_LEVEL
 
     def stream_changed(self, stream: Stream) -> None:
-        """Note a stream of the cluster that is new, or has more partitions or other subjects."""
+        """Index a stream that is new or whose partitions or subjects have changed."""
         self._index.put_stream(stream)
         self._only.clear()
 
     def stream_deleted(self, name: str) -> None:
-        """Forget a stream."""
         self._index.remove(name)
         self._only.clear()
 
     def is_only_recorder(self, subject: str) -> bool:
-        """Whether the partition with this subject is the only one in the cluster that gets its messages. If
-        there are several, NATS has to give all of them the same order."""
+        """Return whether at most one partition in the cluster records a subject.
+
+        If several do, messages must go through NATS so that all partitions store them in the same order.
+        """
         only = self._only.get(subject)
         if only is None:
             recorders = self._index.recorders(subject)
@@ -87,7 +90,8 @@ class DirectPaths:
         return [(route.plain, each) for route, each in found if route is not None and route.plain is not None]
 
     def add(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
-        """Give the sink of a leader a path. In a load-balance group, NATS chooses who stores a message."""
+        """Create the direct path for a new leader. It stays unused in a load-balance group, where NATS picks
+        the stream."""
         sink.path = DirectPath(self._copies, secrets.randbits(64) | 1)
         route = self._routes.get(stream.name.encode())
         if route is not None and not stream.group:
@@ -100,8 +104,8 @@ class DirectPaths:
             del route.sinks[partition_id]
 
     def close(self, subject: str) -> None:
-        """Close the paths of the partitions that record a subject, because a message for it went to NATS, or
-        NATS has refused one."""
+        """Close the direct paths for a subject, after a message for it was sent through NATS or
+        refused by NATS."""
         for name, partition_id in self._index.recorders(subject):
             route = self._routes.get(name.encode())
             sink = None if route is None else route.sinks.get(partition_id)

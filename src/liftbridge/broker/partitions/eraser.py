@@ -1,13 +1,13 @@
 """Removes erased messages from the files of the replicas on this server.
 
 The metadata names the erased offsets (`core/metadata/erasures.py`), and each log hides them at once. The
-eraser then makes sure that no file has them. It keeps nothing over a restart that it would have to trust: it
-looks for all named offsets again when a log was opened, truncated or repaired. So it does not matter where a
-crash came, or from which replica a log got its messages.
+eraser then makes sure that no file has them. It does not trust any state from before a restart, but checks
+all listed offsets again whenever a log is opened, truncated or repaired. It therefore does not matter when a
+crash happened, or from which replica a log got its messages.
 
 A log that has completed fewer erasures than the metadata has forgotten is an old copy, such as a directory
 from a snapshot of the disk. It is deleted, and the leader's log is copied. If no other replica is in sync,
-there is nothing better: the log is used, and an error is logged.
+the log is used anyway, and an error is logged.
 
 Invariants:
 - An erasure is confirmed when it and all earlier ones are complete here, and their offsets are committed
@@ -35,28 +35,29 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import Erasures
 from liftbridge.log import CleaningStoppedError, Log, LogClosedError, LogError, Throttle
 from liftbridge.log.erasure import note_completed, read_completed
+from liftbridge.util.backoff import Backoff
 
-# How often the eraser looks for logs that were opened again, repaired, or have reached an erased offset.
-LOOK_SECONDS = 0.25
-# The pauses after a failure. Each attempt interrupts the compaction of its log.
-FIRST_PAUSE = 1.0
-LONGEST_PAUSE = 60.0
-LOGS_AT_ONCE = 2
+# How often the eraser checks for logs that were reopened or repaired, or have reached an erased offset.
+POLL_INTERVAL = 0.25
+# The backoff after a failure. Each attempt interrupts any compaction of the same log.
+FIRST_RETRY_DELAY = 1.0
+MAX_RETRY_DELAY = 60.0
+MAX_CONCURRENT_LOGS = 2
 OLD_COPY = "its log is an old copy, and may have messages that were erased since"
 
 logger = logging.getLogger("liftbridge.cleaner")
 
 
 @dataclass(eq=False)
-class _Progress:
-    """How far an open log is, since it was last truncated or repaired.
+class _ErasureProgress:
+    """The erasure progress of an open log since it was last truncated or repaired.
 
     Attributes:
-        gone: the remembered offsets whose messages are in no file.
-        confirmed: the number of complete erasures, as the log's directory has it. None until it was read.
-        hindrance: why the last attempt has failed. Empty if it has not.
+        gone: the erased offsets that are known to be absent from all files.
+        confirmed: the number of completed erasures recorded in the log's directory. None until it is read.
+        hindrance: why the last attempt failed, or "" if it succeeded.
         attempted: the erasures of the last attempt.
-        not_before: when a failed attempt may be repeated, by Trio's clock.
+        not_before: the earliest time to retry a failed attempt, on Trio's clock.
     """
 
     log: Log
@@ -66,22 +67,26 @@ class _Progress:
     hindrance: str = ""
     attempted: Erasures | None = None
     not_before: float = -math.inf
-    pause: float = FIRST_PAUSE
+    backoff: Backoff = field(default_factory=partial(Backoff, FIRST_RETRY_DELAY, MAX_RETRY_DELAY))
 
 
-class Eraser:
-    """Erases while `run` runs. `throttle` limits the bytes per second. Stopping it ends the work."""
+class LogEraser:
+    """A task (`run`) that removes erased messages from the segment files of all replicas on a server.
+
+    `throttle` limits the bytes per second, and stopping it aborts the work.
+    """
 
     def __init__(self, throttle: Throttle) -> None:
         self._throttle = throttle
-        self._partitions: dict[Partition, _Progress | None] = {}
+        self._partitions: dict[Partition, _ErasureProgress | None] = {}
         self._busy: dict[Partition, trio.Event] = {}  # set at the end of an attempt
-        self._threads = trio.CapacityLimiter(LOGS_AT_ONCE)
+        self._threads = trio.CapacityLimiter(MAX_CONCURRENT_LOGS)
         self._wake = trio.Event()
         self._attempt_ended = trio.Event()
 
     def add(self, partition: Partition) -> None:
-        """Erase what the metadata names for a partition, now and until it is closed."""
+        """Start applying the erasures that the metadata lists for a partition, until the
+        partition is closed."""
         if partition.model.erasures.offsets:
             self._partitions.setdefault(partition, None)
             self._wake.set()
@@ -95,7 +100,7 @@ class Eraser:
 
     @property
     def hindrance(self) -> str:
-        """Why a replica here cannot erase its messages. Empty if all can."""
+        """The reason why some replica on this server cannot complete an erasure, or "" if none is blocked."""
         for partition, progress in self._partitions.items():
             if progress is not None and progress.hindrance:
                 return f"{partition} still has erased messages in its files: {progress.hindrance}"
@@ -107,7 +112,7 @@ class Eraser:
         return 0 if progress is None else min(progress.confirmed or 0, _complete(partition, progress))
 
     def state(self, partition: Partition, offsets: Collection[int]) -> tuple[bool, str]:
-        """Return whether no file has these erased offsets, and what hinders the work, if anything."""
+        """Return whether the offsets are gone from all files and, if not, the reason for any delay."""
         progress, erasures = self._progress(partition), partition.model.erasures
         if progress is None:
             return False, partition.reason
@@ -120,7 +125,7 @@ class Eraser:
 
     async def wait_changed(self) -> None:
         """Wait until `state` may have another result."""
-        with trio.move_on_after(LOOK_SECONDS):
+        with trio.move_on_after(POLL_INTERVAL):
             await self._attempt_ended.wait()
 
     # -- work --------------------------------------------------------------------------------------------
@@ -139,10 +144,10 @@ class Eraser:
                     elif progress is not None and _is_due(partition, progress):
                         self._busy[partition] = trio.Event()
                         nursery.start_soon(self._attempt, partition, progress)
-                with trio.move_on_after(LOOK_SECONDS if self._partitions else math.inf):
+                with trio.move_on_after(POLL_INTERVAL if self._partitions else math.inf):
                     await self._wake.wait()
 
-    def _progress(self, partition: Partition) -> _Progress | None:
+    def _progress(self, partition: Partition) -> _ErasureProgress | None:
         """Return the progress of a partition. None if it has no erasures, or no usable log."""
         data = partition.data
         ended = partition.closing or partition.state in (State.DELETED, State.MOVED)
@@ -150,10 +155,10 @@ class Eraser:
             return None
         log, progress = data.log, self._partitions[partition]
         if progress is None or progress.log is not log or progress.replacements != log.replacements:
-            progress = self._partitions[partition] = _Progress(log, log.replacements)
+            progress = self._partitions[partition] = _ErasureProgress(log, log.replacements)
         return progress
 
-    async def _attempt(self, partition: Partition, progress: _Progress) -> None:
+    async def _attempt(self, partition: Partition, progress: _ErasureProgress) -> None:
         erasures, hindrance = partition.model.erasures, ""
         try:
             async with self._threads:
@@ -167,20 +172,25 @@ class Eraser:
                 partition.data.fail(f"the log failed: {error}")
             elif hindrance != progress.hindrance:
                 logger.error("%s: erasing messages failed and will be repeated: %s", partition, error)  # noqa: TRY400
-        except Exception as error:  # a defect must affect one partition only
+        except Exception as error:  # a bug must not affect other partitions
             hindrance = f"{type(error).__name__}: {error}"
             logger.exception("%s: erasing messages has failed", partition)
         finally:
             self._busy.pop(partition).set()
         progress.hindrance, progress.attempted = hindrance, erasures
-        progress.not_before = trio.current_time() + progress.pause if hindrance else -math.inf
-        progress.pause = min(2 * progress.pause, LONGEST_PAUSE) if hindrance else FIRST_PAUSE
+        if hindrance:
+            progress.not_before = trio.current_time() + progress.backoff.next_delay()
+        else:
+            progress.backoff.reset()
         self._attempt_ended.set()
         self._attempt_ended = trio.Event()
         self._wake.set()
 
-    async def _erase(self, partition: Partition, progress: _Progress) -> str:
-        """Erase what is left, and confirm it. Returns why something remains. Raises OSError, LogError."""
+    async def _erase(self, partition: Partition, progress: _ErasureProgress) -> str:
+        """Erase the remaining offsets and record the progress.
+
+        Returns the reason why some remain, or "". Raises OSError and LogError.
+        """
         log, hindrance = progress.log, ""
         if progress.confirmed is None:
             progress.confirmed = await trio.to_thread.run_sync(read_completed, log.directory)
@@ -211,15 +221,16 @@ class Eraser:
         return hindrance
 
 
-def _complete(partition: Partition, progress: _Progress) -> int:
-    """Return how many erasures are complete, given that the forgotten ones are."""
+def _complete(partition: Partition, progress: _ErasureProgress) -> int:
+    """Return the number of completed erasures, assuming that those the metadata no longer lists
+    are complete."""
     erasures, committed = partition.model.erasures, partition.data.high_watermark
     complete = takewhile(lambda each: each in progress.gone and each <= committed, erasures.offsets)
     return erasures.forgotten + sum(1 for _ in complete)
 
 
-def _is_due(partition: Partition, progress: _Progress) -> bool:
-    """Whether an attempt may get further now."""
+def _is_due(partition: Partition, progress: _ErasureProgress) -> bool:
+    """Return whether another erasure attempt could make progress now."""
     erasures = partition.model.erasures
     if progress.attempted is not erasures:
         return True

@@ -10,23 +10,24 @@ from __future__ import annotations
 from functools import partial
 
 from liftbridge.broker.partitions.replica_log import ReplicaLog
-from liftbridge.broker.partitions.role import Role, role_changes
+from liftbridge.broker.partitions.role import ReplicaRole, role_changes
 from liftbridge.broker.replication.fetcher import Fetcher
 
 
-class FollowerRole(Role):
-    """Follows the leader that the metadata names. `fetcher` is None without one."""
+class FollowerRole(ReplicaRole):
+    """The role of a replica that copies the log of the partition leader. `fetcher` is None
+    without a leader."""
 
-    __slots__ = ("_data", "fetcher")
+    __slots__ = ("_replica", "fetcher")
 
-    def __init__(self, data: ReplicaLog) -> None:
+    def __init__(self, replica: ReplicaLog) -> None:
         super().__init__()
-        self._data = data
+        self._replica = replica
         self.fetcher: Fetcher | None = None
 
     def follow(self) -> None:
-        """Follow the current leader, unless that is the case already."""
-        model, fetcher, replicator = self._data.model, self.fetcher, self._data.services.replicator
+        """Start fetching from the leader in the current metadata, unless the replica already does."""
+        model, fetcher, replicator = self._replica.model, self.fetcher, self._replica.services.replicator
         if self.nursery is None:
             return
         if fetcher is not None:
@@ -38,8 +39,8 @@ class FollowerRole(Role):
                 return
             self.fetcher = None
         if model.leader and model.leader != replicator.broker and replicator.broker_epoch:
-            self.fetcher = replicator.follow(self._data)
-            role_changes.info("%s follows %s", self._data, model.leader)
+            self.fetcher = replicator.follow(self._replica)
+            role_changes.info("%s follows %s", self._replica, model.leader)
 
     async def _follow_later(self, fetcher: Fetcher) -> None:
         await fetcher.idle()
@@ -53,19 +54,20 @@ class FollowerRole(Role):
             self.fetcher.end()
 
     def synced(self, offset: int) -> None:
-        """Report to the leader what is on disk."""
+        """Report the synced offset to the leader."""
         if self.fetcher is not None:
             self.fetcher.progressed()
 
     def written(self) -> None:
-        """Report appended batches to the leader, if they need no sync, and have them synced."""
-        data = self._data
-        assert self.fetcher is not None, f"{data} was sent batches and does not follow"
-        if data.settings.sync_policy != "always":
+        """Request a sync of newly appended batches, and report them now if the sync policy does
+        not wait for it."""
+        replica = self._replica
+        assert self.fetcher is not None, f"{replica} was sent batches and does not follow"
+        if replica.settings.sync_policy != "always":
             self.fetcher.progressed()
-        data.request_sync(data.log)
+        replica.request_sync(replica.log)
 
     def advanced(self) -> None:
         """Let subscribers read what the leader has committed."""
         if self.fetcher is not None:
-            self._data.advance(self.fetcher.machine.high_watermark)
+            self._replica.advance(self.fetcher.machine.high_watermark)

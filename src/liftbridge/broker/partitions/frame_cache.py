@@ -25,22 +25,21 @@ from collections.abc import Awaitable, Callable
 import trio
 
 LARGE_BYTES = 64 << 10
-# The memory of an entry besides its frames.
+# The memory overhead of a cache entry.
 OVERHEAD_BYTES = 400
 
 Read = tuple[bytes, int]
-"""Frames, and the offset after the last one."""
+"""The result of a log read: the encoded gRPC messages, and the offset after the last one."""
 
 
 class FrameCache:
-    """The cached reads of all partitions.
+    """An LRU cache of encoded log reads, shared by all subscribers on a server.
 
     Arguments:
         max_bytes: the maximum size. With 0, each subscriber reads for itself.
 
     Attributes:
         size: the current size in bytes.
-        hits, misses: the numbers of reads that were found in the cache, and that were not.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -85,7 +84,8 @@ class FrameCache:
         return result
 
     def read_at_once(self, log_version: object, offset: int, limit: int, read: Callable[[], Read]) -> Read:
-        """Do the same without waiting. Raises BlockingIOError if another subscriber reads these frames."""
+        """Read like `read`, but synchronously. Raises BlockingIOError if another subscriber is
+        reading the frames."""
         if not self.max_bytes:
             return read()
         key = (log_version, offset)

@@ -37,12 +37,12 @@ from liftbridge.net.rpc import Frames, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 
 # An epoch that is lower than that of any subscription.
-_NONE = -1
+_NO_EPOCH = -1
 
 
 @dataclass(eq=False)
-class _Holder:
-    """The subscription that reads a partition for its group."""
+class _GroupSubscription:
+    """The subscription that currently reads a partition on behalf of a consumer group."""
 
     epoch: int
     replaced: bool = False
@@ -54,12 +54,12 @@ class _Holder:
         self.waiting.cancel()
 
 
-class Fences:
-    """The subscriptions that read partitions for consumer groups."""
+class ConsumerGroupFencing:
+    """The table that allows only one subscription per consumer group to read each partition."""
 
     def __init__(self, state: ClusterState) -> None:
         self._state = state
-        self._holders: dict[str, dict[PartitionKey, _Holder]] = {}
+        self._holders: dict[str, dict[PartitionKey, _GroupSubscription]] = {}
 
     def check(self, partition: Partition, consumer: api_pb2.Consumer) -> None:
         """Refuse an outdated subscription. Raises RpcFailedError FAILED_PRECONDITION."""
@@ -93,16 +93,16 @@ class Fences:
 
         Raises the errors of `check` and of `batches`.
         """
-        self.check(partition, consumer)  # again, because resolving the positions takes time
+        self.check(partition, consumer)  # check again, because resolving the positions takes time
         key = key_of(partition)
         holders = self._holders.setdefault(consumer.groupId, {})
         before = holders.get(key)
-        holder = holders[key] = _Holder(consumer.groupEpoch)
+        holder = holders[key] = _GroupSubscription(consumer.groupEpoch)
         if before is not None:
             before.replace()
         try:
             while not holder.replaced:
-                # The scope does not include the sending of the batch, which would cut off a message.
+                # Sending is outside the cancel scope, because cancelling it would truncate a message.
                 with trio.CancelScope() as holder.waiting:
                     frames = await anext(batches)
                 if holder.replaced:
@@ -116,7 +116,9 @@ class Fences:
             await batches.aclose()
 
     def restart_epochs(self, group_id: str) -> None:
-        """Handle a group whose first member has joined or whose last one has left. Epochs start again with
-        the first member, which takes over from all earlier subscriptions."""
+        """Let any new subscription replace the existing ones of a group, whose epochs are starting over.
+
+        That happens when the first member joins or the last one leaves.
+        """
         for holder in self._holders.get(group_id, {}).values():
-            holder.epoch = _NONE
+            holder.epoch = _NO_EPOCH

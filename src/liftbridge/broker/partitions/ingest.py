@@ -25,13 +25,15 @@ FLOOD_MESSAGES = 256
 FLOOD_PAUSE_SECONDS = 0.001
 
 
-class Ingest:
-    """The ingest connection. Partitions with too many waiting acks call `pause_reads` and `resume_reads`.
+class IngestConnection:
+    """The NATS connection that receives the messages of all partitions, with its back-pressure.
+
+    A partition with too many pending acks calls `pause_reads`, and later `resume_reads`.
 
     Attributes:
-        acks_awaited: whether a publisher waits for an ack of the last read. The next read is then not
-            delayed.
-        ack_latency: how long publishers have waited for acks.
+        acks_awaited: whether a message in the last read needs an ack, in which case the next read
+            is not delayed.
+        ack_latency: a histogram of the time from receiving a message to sending its ack.
     """
 
     def __init__(self, connection: NatsConnection, acks: NatsConnection) -> None:
@@ -47,7 +49,7 @@ class Ingest:
 
     @property
     def problem(self) -> Problem | None:
-        """Why no partition receives messages. None while NATS is connected."""
+        """The problem that all partitions share while NATS is disconnected, or None while it is connected."""
         if self.connection.connected:
             self._down = None
         elif self._down is None:
@@ -71,7 +73,8 @@ class Ingest:
             self._released.set()
 
     def _pace(self) -> Awaitable[None] | None:
-        """Return what the reader has to wait for before the next read. None, the usual case, for nothing."""
+        """Return an awaitable that delays the next read, or None in the usual case that no delay
+        is needed."""
         messages = self.connection.messages
         flood = messages - self._messages >= FLOOD_MESSAGES and not self.acks_awaited
         self._messages, self.acks_awaited = messages, False

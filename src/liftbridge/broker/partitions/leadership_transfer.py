@@ -1,19 +1,18 @@
-"""Leadership transfer: moves leaderships in an orderly way, when a server stops or a preferred leader is
-back.
+"""Transfers partition leaderships gracefully when a server stops or a preferred leader returns.
 
 The leader does this itself, for a batch of partitions at a time, because only it knows when all its messages
 are committed:
 
 1. All servers block their gRPC publishers to these partitions. Earlier messages reach the old leader and
-later ones the new leader, so the order of each publisher is kept.
+   later ones the new leader, so the order of each publisher is preserved.
 2. The leader stops storing messages, and waits until all stored ones are committed and acked.
-3. It proposes the new leader to the controller. It holds the messages that arrive meanwhile for the new
-leader (`held_messages.py`).
+3. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
+   that successor (`held_messages.py`).
 
 Publishers only notice a delay. Programs that publish to NATS directly are not blocked. For a few milliseconds
 both leaders are subscribed, and messages of this time may be stored in another order. If both received all
-messages, the order would be known, but two equal messages could not be told from one that was delivered
-twice.
+messages, the order would be known, but two identical messages would be indistinguishable from one that was
+delivered twice.
 
 Invariants:
 - Every message is acked once, by one of the two leaders.
@@ -57,23 +56,23 @@ HOLD = "handover.hold"
 RESUME = "handover.go-on"
 # The maximum number of partitions in a batch. Publishers to one of them wait for the whole batch.
 BATCH_SIZE = 64
-# How long other servers may take to block their clients. Without them only the order of messages may change.
-HOLD_SECONDS = 0.2
-# How long a commit may take. Slower replicas do not stay in sync.
-COMMIT_SECONDS = 1.0
-# The time limit for all transfers of a server that stops. It is longer, because messages that are not
-# committed then are refused. By then, a dead replica has left the ISR.
-STOP_SECONDS = 4.0
+# How long to wait for other servers to block their publishers. A timeout can only reorder messages.
+BLOCK_TIMEOUT = 0.2
+# How long to wait for stored messages to commit. A replica that is slower drops out of the ISR anyway.
+COMMIT_TIMEOUT = 1.0
+# The timeout for all transfers during a shutdown. Messages that are still uncommitted after it are rejected,
+# so it is long enough for a dead replica to leave the ISR.
+SHUTDOWN_TRANSFER_TIMEOUT = 4.0
 
 MOVES_REMEMBERED = 256
 # The maximum number of partitions whose publishers wait for a server that stops.
-MOST_HELD = 10_000
+MAX_BLOCKED_PARTITIONS = 10_000
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
 class LeadershipTransfer:
-    """Transfers leaderships.
+    """The coordinator of graceful partition leadership transfers to and from this server.
 
     Arguments:
         published: waits until NATS has everything that clients have published through this server.
@@ -100,22 +99,24 @@ class LeadershipTransfer:
         self._ask = ask
         self._linked = linked
         self._turn = trio.Lock()
-        # Transfers that have ended. The requests to block and to resume may be processed in any order.
+        # The ids of finished transfers, because a request to block may be processed after the request to
+        # resume.
         self._finished: deque[int] = deque(maxlen=MOVES_REMEMBERED)
 
     # -- on the leader of the partitions
 
     async def transfer_all(self) -> None:
-        """Transfer all leaderships of this server for which there is another leader. Publishers to the other
-        partitions wait from then on."""
+        """Transfer every leadership that has a successor, and block publishers to the remaining
+        partitions."""
         tried: set[PartitionKey] = set()
-        end = trio.current_time() + STOP_SECONDS
+        end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
         while True:
-            changes = [each for each in self._successors() if (each.stream_id, each.partition) not in tried]
+            chosen = successors(self._controller.state, self._controller.broker, self._may_lead)
+            changes = [each for each in chosen if (each.stream_id, each.partition) not in tried]
             if not changes:
                 break
             tried.update((each.stream_id, each.partition) for each in changes[:BATCH_SIZE])
-            seconds = max(COMMIT_SECONDS, end - trio.current_time())
+            seconds = max(COMMIT_TIMEOUT, end - trio.current_time())
             await self._move(changes[:BATCH_SIZE], seconds, force=True)
         left = [
             (stream.stream_id, partition.id)
@@ -124,30 +125,31 @@ class LeadershipTransfer:
             if partition.leader == self._controller.broker and not partition.paused
         ]
         if left:
-            # They wait until the next leader is known, or for a time limit, so nobody has to unblock them.
-            await self._hold_clients(left[:MOST_HELD], _moving_of(left[:MOST_HELD]))
-
-    def _successors(self) -> list[LeaderChange]:
-        """Choose new leaders for the partitions that this broker leads."""
-        return successors(self._controller.state, self._controller.broker, self._may_lead)
+            # Publishers resume when a new leader is known or after a timeout, so they need no explicit
+            # unblock.
+            await self._hold_clients(
+                left[:MAX_BLOCKED_PARTITIONS], _encode_request(left[:MAX_BLOCKED_PARTITIONS])
+            )
 
     def _may_lead(self, broker: str) -> bool:
         record = self._controller.state.brokers.get(broker)
         return record is not None and record.state is BrokerState.ACTIVE and self._linked(broker)
 
     async def answer_move(self, payload: bytes) -> bytes:
-        """Transfer some leaderships at the request of the controller. Returns when that has succeeded or
-        failed. Raises OperationError."""
+        """Handle the controller's request to transfer leaderships, and wait for the outcome.
+        Raises OperationError."""
         operation = operations.decode(payload)
         if not isinstance(operation, ChangeLeaders):
             raise OperationError(f"{type(operation).__name__} changes no leaders")
         for first in range(0, len(operation.changes), BATCH_SIZE):
-            await self._move(operation.changes[first : first + BATCH_SIZE], COMMIT_SECONDS, force=False)
+            await self._move(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
         return b""
 
     async def _move(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
-        """Transfer a batch after the running one. If its messages are not committed within `seconds`,
-        it is transferred only with `force`."""
+        """Transfer a batch of leaderships, after any transfer that is in progress.
+
+        Without `force`, give up if the stored messages are not committed within `seconds`.
+        """
         async with self._turn:
             began = trio.current_time()
             with trio.move_on_after(seconds) as waiting:
@@ -158,12 +160,14 @@ class LeadershipTransfer:
                 return
             changes = [change for change in changes if not self._is_outdated(change)]
             if changes:
-                seconds = max(COMMIT_SECONDS, began + seconds - trio.current_time())
+                seconds = max(COMMIT_TIMEOUT, began + seconds - trio.current_time())
                 await self._transfer_batch(changes, seconds, force=force)
 
     async def _wait_taken_over(self, change: LeaderChange) -> None:
-        """Wait until this server leads as described in the metadata that the change is based on. Before that,
-        it may still have to store messages that its predecessor has held."""
+        """Wait until this server has fully taken over the leadership that `change` is about to transfer.
+
+        Until then, it may still have to store messages that its predecessor held.
+        """
         consensus = self._controller.consensus
         while (partition := self._partition(change)) is not None and partition.epoch < change.epoch:
             await consensus.wait_applied(consensus.applied + 1)
@@ -202,7 +206,8 @@ class LeadershipTransfer:
                     leading.resume()
 
     def _hold(self, key: PartitionKey) -> LeaderRole | None:
-        """Hold new messages of a partition. Returns its role, or None if it cannot hold any."""
+        """Start holding a partition's new messages. Return its leader role, or None if it cannot
+        hold messages."""
         partition = self._streams.replica(key)
         leading = None if partition is None else partition.leading
         return leading if leading is not None and leading.hold() else None
@@ -211,35 +216,36 @@ class LeadershipTransfer:
 
     @asynccontextmanager
     async def _clients_blocked(self, keys: Sequence[PartitionKey]) -> AsyncIterator[None]:
-        """Block publishers to some partitions on all servers. Messages on their way arrive first."""
-        question = _moving_of(keys)
+        """Block publishers to the partitions on all servers, after flushing the messages in flight."""
+        request = _encode_request(keys)
         others = self._others
         try:
-            await self._hold_clients(keys, question)
+            await self._hold_clients(keys, request)
             yield
         finally:
             self._streams.unblock_clients(keys)
-            with trio.move_on_after(HOLD_SECONDS, shield=True):
+            with trio.move_on_after(BLOCK_TIMEOUT, shield=True):
                 async with trio.open_nursery() as nursery:
                     for other in others:
-                        nursery.start_soon(self._tell, other, RESUME, question)
+                        nursery.start_soon(self._notify, other, RESUME, request)
 
     @property
     def _others(self) -> list[str]:
         """The connected brokers."""
         return [each for each in self._controller.state.brokers if self._linked(each)]
 
-    async def _hold_clients(self, keys: Sequence[PartitionKey], question: bytes) -> None:
-        """Block publishers on all servers. Wait until NATS has their earlier messages, or HOLD_SECONDS."""
-        with trio.move_on_after(HOLD_SECONDS):
+    async def _hold_clients(self, keys: Sequence[PartitionKey], request: bytes) -> None:
+        """Block publishers on all servers, and wait up to BLOCK_TIMEOUT for NATS to receive their
+        earlier messages."""
+        with trio.move_on_after(BLOCK_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for other in self._others:
-                    nursery.start_soon(self._tell, other, HOLD, question)
+                    nursery.start_soon(self._notify, other, HOLD, request)
                 await self._block_clients(keys)
 
-    async def _tell(self, broker: str, kind: str, question: bytes) -> None:
-        with suppress(NoAnswerError):  # it unblocks its clients after a time limit
-            await self._ask(broker, kind, question)
+    async def _notify(self, broker: str, kind: str, request: bytes) -> None:
+        with suppress(NoAnswerError):  # the other server unblocks its publishers after a timeout
+            await self._ask(broker, kind, request)
 
     async def _block_clients(self, keys: Iterable[PartitionKey]) -> None:
         self._streams.block_clients(keys)
@@ -248,16 +254,16 @@ class LeadershipTransfer:
 
     async def answer_hold(self, payload: bytes) -> bytes:
         """Block publishers, because another broker starts a transfer. Raises OperationError."""
-        message = _moving(payload)
+        message = _decode_request(payload)
         if message.move not in self._finished:
-            await self._block_clients(_keys(message))
+            await self._block_clients([decode_key(each) for each in message.partitions])
         return b""
 
     async def answer_resume(self, payload: bytes) -> bytes:
         """Unblock publishers after a transfer. Raises OperationError."""
-        message = _moving(payload)
+        message = _decode_request(payload)
         self._finished.append(message.move)
-        self._streams.unblock_clients(_keys(message))
+        self._streams.unblock_clients([decode_key(each) for each in message.partitions])
         return b""
 
     # -- on the controller
@@ -271,29 +277,22 @@ class LeadershipTransfer:
             if stream is not None and change.partition < len(stream.partitions):
                 by_leader.setdefault(stream.partitions[change.partition].leader, []).append(change)
         for leader, changes in by_leader.items():
-            lot = ChangeLeaders(tuple(changes))
+            batch = ChangeLeaders(tuple(changes))
             try:
                 if leader == self._controller.broker:
-                    await self.answer_move(lot.encode())
+                    await self.answer_move(batch.encode())
                 else:
-                    await self._ask(leader, MOVE, lot.encode())
+                    await self._ask(leader, MOVE, batch.encode())
             except NoAnswerError as error:
                 logger.info("%s does not transfer its leaderships: %s", leader, error)
-                await self._controller.propose(lot)
+                await self._controller.propose(batch)
 
 
-def _moving_of(keys: Sequence[PartitionKey]) -> bytes:
-    """Encode a request about partitions in a new transfer."""
-    return internal_pb2.PartitionsMoving(
-        partitions=[encode_key(key) for key in keys],
-        move=secrets.randbits(64),
-    ).SerializeToString()
+def _encode_request(keys: Sequence[PartitionKey]) -> bytes:
+    """Encode the request that blocks or unblocks publishers, with a new transfer id."""
+    partitions = [encode_key(key) for key in keys]
+    return internal_pb2.PartitionsMoving(partitions=partitions, move=secrets.randbits(64)).SerializeToString()
 
 
-def _moving(payload: bytes) -> internal_pb2.PartitionsMoving:
+def _decode_request(payload: bytes) -> internal_pb2.PartitionsMoving:
     return decode_message(internal_pb2.PartitionsMoving, payload, "a request about a leadership transfer")
-
-
-def _keys(message: internal_pb2.PartitionsMoving) -> list[PartitionKey]:
-    """Raises OperationError."""
-    return [decode_key(each) for each in message.partitions]

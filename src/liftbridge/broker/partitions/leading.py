@@ -1,11 +1,10 @@
 """The role of the leader of a partition: begins and ends a leadership, and handles its failures.
 
-Messages do not pass this module. `PartitionSink` (`native/wire/partition.pxi`) takes them from NATS or from
-publish calls (`direct_paths.py`), refuses some, adds the others to a batch, and encodes their acks with the
-offsets that they will have. `Committer` (`native/wire/commit.pxi`) appends the batch after each read. When
-the flusher and the followers have reported it, the committer lets subscribers read and releases the acks.
-Each
-leadership has a new sink: what a leader has to know about earlier messages must be in the log.
+Messages do not pass through this module. `PartitionSink` (`native/wire/partition.pxi`) receives them from
+NATS or directly from publish calls (`direct_paths.py`), validates them, adds them to a batch, and encodes
+their acks with the offsets that they will get. `Committer` (`native/wire/commit.pxi`) appends the batch after
+each read. Once the batch is synced and replicated, the committer makes it visible to subscribers and releases
+the acks. Each leadership has a new sink, so any state about earlier messages must come from the log.
 
 If a write fails and the log stays intact, as on a full disk, only that batch is lost. Its publishers get
 negative acks with the reason, and subscribers continue to read. If the log itself has failed, the partition
@@ -28,129 +27,142 @@ import trio
 from liftbridge.broker.datadir.free_space import write_trial
 from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem
 from liftbridge.broker.partitions.mirror_progress import MirrorProgress
-from liftbridge.broker.partitions.reception import Reception
+from liftbridge.broker.partitions.reception import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
-from liftbridge.broker.partitions.role import Role
+from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.replication.followers import Followers
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import Committer, NatsParser, PartitionSink, ProtocolError
 
-# How reasons end: clients publish again after the first, and report an unknown outcome after the second.
+# Suffixes that clients match: they resend after the first, and report an unknown outcome after the second.
 PUBLISH_AGAIN = "; publish again"
 MAY_BE_STORED = "; the message may have been stored or not"
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
+# The sources of problems that end with the leadership.
+_LEADER_PROBLEMS = (
+    Source.SUBSCRIPTION,
+    Source.MORE_SUBJECTS,
+    Source.WRITES,
+    Source.IDS,
+    Source.MIRROR,
+    Source.MIRROR_STATE,
+)
 
 logger = logging.getLogger("liftbridge.partition")
 
 
-class LeaderRole(Role):
-    """One leadership, from its leader epoch until another role replaces it.
+class LeaderRole(ReplicaRole):
+    """The role of a replica that leads its partition, from the start of a leader epoch until it is replaced.
 
-    Raises OSError, LogError, and ValueError if the log has a newer epoch.
+    The constructor raises OSError or LogError, or ValueError if the log already has a newer epoch.
 
     Attributes:
-        mirror: how far the leader of a mirror is. None in an ordinary stream.
+        mirror: the progress of copying from the source if the stream is a mirror, and otherwise None.
     """
 
     __slots__ = (
         "_clock",
         "_committer",
         "_counted",
-        "_data",
         "_ids_dropped",
         "_ingest",
         "_log",
-        "_reception",
+        "_replica",
         "_sink",
         "_subject",
+        "_subscriptions",
         "mirror",
     )
 
-    def __init__(self, data: ReplicaLog) -> None:
+    def __init__(self, replica: ReplicaLog) -> None:
         super().__init__()
-        services = data.services
-        self._data, self._log = data, data.log
+        services = replica.services
+        self._replica, self._log = replica, replica.log
         self._ingest, self._clock = services.ingest, services.clock
-        self._committer = Committer(self, data)
-        self._reception: Reception | None = None
-        self._counted = -1  # messages at the last call of `shrink_buffers`
+        self._committer = Committer(self, replica)
+        self._subscriptions: NatsSubscriptions | None = None
+        self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.known.dropped
-        data.commit_times.continue_at(self._log.next_offset)  # an earlier leader may have committed the rest
-        self.mirror = None if data.stream.mirror is None else MirrorProgress(self._log.last_timestamp)
-        if len(data.model.replicas) > 1:
-            self._lead_others()
+        replica.commit_times.continue_at(self._log.next_offset)  # earlier commit times are unknown
+        self.mirror = None if replica.stream.mirror is None else MirrorProgress(self._log.last_timestamp)
+        if len(replica.model.replicas) > 1:
+            self._start_replication()
         else:
-            data.skip_purged()
+            replica.skip_purged()
         self._sink = self._committer.open_sink()
         self._sink.holding = True
         self._set_readonly()
-        self._subject = data.stream.partition_subject(data.model.id)
-        services.paths.add(data.stream, data.model.id, self._sink)
+        self._subject = replica.stream.partition_subject(replica.model.id)
+        services.paths.add(replica.stream, replica.model.id, self._sink)
 
-    def _lead_others(self) -> None:
-        self._data.begin_epoch()
-        self._data.skip_purged()
-        self._committer.followers = self._data.services.replicator.lead(self._data)
+    def _start_replication(self) -> None:
+        self._replica.begin_epoch()
+        self._replica.skip_purged()
+        self._committer.followers = self._replica.services.replicator.lead(self._replica)
 
     @property
     def followers(self) -> Followers | None:
-        """The other replicas. None without any."""
+        """The replication state of the followers, or None if the partition has a single replica."""
         followers: Followers | None = self._committer.followers
         return followers
 
     @property
     def ended(self) -> bool:
-        """Whether messages are stored no more."""
+        """Whether this leadership has stopped storing messages."""
         return self._committer.ended
 
     # -- beginning and ending ----------------------------------------------------------------------------
 
     async def receive(self, group: str) -> None:
-        """Subscribe in a queue group. The messages are held until `store_held`, because earlier ones may have
-        to be stored first. `ended` says afterwards whether another role has begun meanwhile."""
+        """Subscribe to the partition's subjects in a NATS queue group.
+
+        Incoming messages are held until `store_held`, because the previous leader's messages may have to be
+        stored first. Check `ended` afterwards, since the role may have been replaced in the meantime.
+        """
         refusals = self.refusals
         if refusals is not None and refusals.group != group:
-            await refusals.finish()  # in two groups, both would get each message
+            await refusals.finish()  # in different groups, both would get every message
         if self.ended:
             return
-        self._reception = self._data.reception(self._sink, group)
-        await self._reception.begin(self._on_subscription_changed)
+        self._subscriptions = self._replica.reception(self._sink, group)
+        await self._subscriptions.begin(self._on_subscription_changed)
         if refusals is not None:
-            await refusals.finish()  # in one group, each message reaches one of them
+            await refusals.finish()  # in the same group, each message reaches only one subscription
 
     def _on_subscription_changed(self, refused: Mapping[str, str]) -> None:
-        """NATS refuses the subscriptions to these subjects or has ended them, for these reasons. The
-        connection repeats the requests. Publishers of gRPC need only the first subject."""
+        """Update the partition's problems from the subjects that NATS currently refuses, mapped
+        to its reasons.
+
+        The connection keeps retrying. gRPC publishers depend only on the partition's first subject.
+        """
         if self.ended:
             return
         texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
-        for subject in self._data.stream.zero_subjects:
-            texts.pop(
-                subject, None
-            )  # permissions written for earlier versions lack it; the connection logs it
+        for subject in self._replica.stream.zero_subjects:
+            texts.pop(subject, None)  # only a warning; see `Streams.zero_subject_warnings`
         first = texts.pop(self._subject, "")
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
-        problems = self._data.problems
+        problems = self._replica.problems
         problems.set(Source.SUBSCRIPTION, Problem(Cause.NATS_REFUSED, first) if first else None)
         problems.set(Source.MORE_SUBJECTS, Problem(Cause.NATS_REFUSED, other, stores=True) if other else None)
 
     async def wait_subscribed(self) -> None:
         """Wait until NATS knows the current subjects."""
-        if self._reception is not None:
-            await self._reception.wait_changed()
+        if self._subscriptions is not None:
+            await self._subscriptions.wait_changed()
 
     @property
     def receives(self) -> bool:
-        """Whether NATS delivers messages."""
-        return self._reception is not None and self._reception.active
+        """Whether the NATS subscriptions of this leader are active."""
+        return self._subscriptions is not None and self._subscriptions.active
 
     def apply_metadata(self, model: PartitionModel) -> None:
-        """Continue to lead with changed metadata. Raises the errors of the constructor."""
+        """Apply changed partition metadata. Raises the same errors as the constructor."""
         if self.followers is not None:
             self.followers.metadata(model)
         elif len(model.replicas) > 1:
-            self._lead_others()  # replicas were added
+            self._start_replication()  # replicas were added
         if not self.ended:
             self._log.known.purge(model.purged)
         if not self.ended and self._sink.readonly != model.readonly:
@@ -159,23 +171,26 @@ class LeaderRole(Role):
                 self._set_readonly()
 
     def _set_readonly(self) -> None:
-        self._sink.readonly = self._data.model.readonly
+        self._sink.readonly = self._replica.model.readonly
         self._sink.reason = READONLY if self._sink.readonly else ""
 
     def apply_settings(self) -> None:
-        """Continue with changed settings, subjects and guarantees of the stream."""
-        self._sink.check_offsets = self._data.settings.check_offsets
-        self._sink.json_name = self._data.json_name
-        if self._reception is not None:
-            self._data.adjust(self._reception)
+        """Apply changed settings, subjects and guarantees of the stream."""
+        self._sink.check_offsets = self._replica.settings.check_offsets
+        self._sink.json_name = self._replica.json_name
+        if self._subscriptions is not None:
+            self._replica.adjust(self._subscriptions)
         if self.followers is not None:
-            self.followers.machine.guarantee(self._data.stream.guarantees)
-        # Acks may wait for a sync or for replicas that are not needed any more.
+            self.followers.machine.guarantee(self._replica.stream.guarantees)
+        # Pending acks may be waiting for a sync or for replicas that the new settings no longer require.
         self.commit_stored()
 
     def hold(self) -> bool:
-        """Store no more messages, because another broker is about to lead. New messages are held for it, or
-        until `resume`. Returns whether messages can be held."""
+        """Hold new messages instead of storing them, for a leadership transfer. Return False if
+        that is impossible.
+
+        The messages go to the next leader, or are stored here after `resume`.
+        """
         if self.followers is None or not self.receives or self._sink.holding:
             return False
         self._committer.append()
@@ -188,8 +203,7 @@ class LeaderRole(Role):
             self.store_held()
 
     def store_held(self, before: bytes = b"") -> None:
-        """Store the held messages after those in `before`, which other leaders have held. Store new messages
-        directly from here on."""
+        """Store the messages that earlier leaders held (`before`), then those held here, and stop holding."""
         sink = self._sink
         sink.holding = False
         held = before + sink.take_held()
@@ -202,45 +216,50 @@ class LeaderRole(Role):
             while parser.parse(self._clock()):
                 self._committer.append()
         except ProtocolError as error:
-            logger.warning("%s: the messages that the previous leader held are lost: %s", self._data, error)
+            logger.warning(
+                "%s: the messages that the previous leader held are lost: %s", self._replica, error
+            )
         parser.take_touched()
         self._committer.append()
-        self._data.send_refusals(sink)
+        self._replica.send_refusals(sink)
 
     async def wait_committed(self) -> None:
-        """Wait until all stored messages are committed, or none are stored any more."""
-        while not self.ended and self._data.high_watermark + 1 < self._log.next_offset:
-            await self._data.waiters.wait()
+        """Wait until all stored messages are committed or the leadership has ended."""
+        while not self.ended and self._replica.high_watermark + 1 < self._log.next_offset:
+            await self._replica.waiters.wait()
 
     def stop(self, reason: str) -> None:
-        """Store no more. Refuse the messages that wait for an ack, and all later ones."""
+        """Stop storing, and send negative acks for all unacknowledged and all future messages."""
         self._committer.ended = True
         self._sink.readonly = True
         self._sink.reason = reason
         self.store_held()
         self._refuse_waiting(reason)
         super().end()
-        self.refusals, self._reception = self._reception, None
+        self.refusals, self._subscriptions = self._subscriptions, None
 
     def hand_over(self, reason: str) -> tuple[PartitionSink, Sequence[int], str]:
-        """Store no more, and refuse the messages that wait for an ack. Returns the sink, which can hold new
-        messages for the next leader, and the ids and the queue group of its subscriptions."""
-        reception = self._reception
-        assert reception is not None, f"{self._data} receives no messages"
+        """Stop storing, and send negative acks for all unacknowledged messages.
+
+        Returns the sink, which can hold new messages for the next leader, with the ids and the queue group of
+        its subscriptions.
+        """
+        reception = self._subscriptions
+        assert reception is not None, f"{self._replica} receives no messages"
         self._committer.ended = True
         self._refuse_waiting(reason)
         return self._sink, reception.detach(), reception.group
 
     async def finish(self) -> None:
-        """Stop receiving, after the messages on their way were stored."""
-        if self._reception is not None:
-            await self._reception.finish()
+        """Unsubscribe from NATS, and wait until the messages in flight have been stored."""
+        if self._subscriptions is not None:
+            await self._subscriptions.finish()
 
     def close(self) -> None:
-        """Stop receiving at once, and store what has arrived. The log is about to be closed."""
+        """Unsubscribe immediately and store what has arrived, before the log is closed."""
         super().end()
-        if self._reception is not None:
-            self._reception.end()
+        if self._subscriptions is not None:
+            self._subscriptions.end()
         self.store_held()
         self._committer.append()
 
@@ -251,18 +270,18 @@ class LeaderRole(Role):
             self._refuse_waiting("the partition was paused before enough replicas had the message")
 
     def end(self) -> None:
-        """End the leadership at once. Only `stop` and `hand_over` answer those who wait for an ack."""
+        """End the leadership immediately. Unlike `stop` and `hand_over`, this sends no negative acks."""
         super().end()
         self._committer.ended = True
         self._sink.leave_known()
-        self._data.services.paths.remove(self._data.stream, self._data.model.id, self._sink)
-        if self._reception is not None:
-            self._reception.end()
+        self._replica.services.paths.remove(self._replica.stream, self._replica.model.id, self._sink)
+        if self._subscriptions is not None:
+            self._subscriptions.end()
         if self.followers is not None:
             self.followers.end()
         self._ingest.resume_reads(self)
-        for source in (Source.SUBSCRIPTION, Source.MORE_SUBJECTS, Source.WRITES, Source.IDS, Source.MIRROR):
-            self._data.problems.set(source, None)
+        for source in _LEADER_PROBLEMS:
+            self._replica.problems.set(source, None)
 
     def shrink_buffers(self) -> None:
         """Release the memory of buffers if no message has arrived since the last call."""
@@ -273,7 +292,7 @@ class LeaderRole(Role):
         self._check_ids()
 
     def _check_ids(self) -> None:
-        """Forget old ids of messages, and report whether newer ones were forgotten since the last call."""
+        """Expire old message ids, and report a problem if any were evicted early since the last call."""
         known, problem = self._log.known, None
         known.expire(self._clock())
         if forgotten := known.dropped - self._ids_dropped:
@@ -285,16 +304,18 @@ class LeaderRole(Role):
                 stores=True,
             )
         self._ids_dropped = known.dropped
-        self._data.problems.set(Source.IDS, problem)
+        self._replica.problems.set(Source.IDS, problem)
 
-    # -- calls of the committer --------------------------------------------------------------------------
+    # -- callbacks of the committer
 
     def admits(self) -> bool:
-        """Whether publish calls may add messages directly, because NATS would deliver them here now.
+        """Return whether publishes may take the direct path, because NATS would deliver them only
+        to this leader.
 
-        Without its lease, this leader may have been replaced. NATS then delivers to the new one as well.
+        A leader whose lease has expired may have been replaced, and NATS would then also deliver
+        to its successor.
         """
-        services, reception = self._data.services, self._reception
+        services, reception = self._replica.services, self._subscriptions
         return (
             reception is not None
             and reception.active
@@ -304,10 +325,11 @@ class LeaderRole(Role):
         )
 
     def delay_batch(self) -> None:
-        """Have the batch appended after `batch_max_time`, with all messages that have joined it."""
+        """Schedule the current batch to be appended after `batch_max_time`, so that more messages
+        can join it."""
 
         async def complete() -> None:
-            await trio.sleep(self._data.settings.batch_max_time / 1e9)
+            await trio.sleep(self._replica.settings.batch_max_time / 1e9)
             self._committer.complete_batch()
 
         self.spawn(complete)
@@ -316,15 +338,15 @@ class LeaderRole(Role):
         """Send negative acks for the batch in the sink."""
         self._sink.reason = str(problem)
         self._sink.refuse(self._clock())
-        self._data.send_refusals(self._sink)
+        self._replica.send_refusals(self._sink)
 
     def note_failed_append(self, error: Exception) -> None:
         """Refuse the batch that could not be written, and report why."""
-        data = self._data
+        replica = self._replica
         if self._log.failed is not None:
             problem = log_problem(f"the log failed: {error}", error, Cause.WRITE_FAILED)
             self.refuse_batch(problem)
-            data.take_offline(problem)
+            replica.take_offline(problem)
             return
         problem = log_problem(
             f"the message cannot be written: {error}", error, Cause.WRITE_FAILED, reads=True
@@ -332,39 +354,44 @@ class LeaderRole(Role):
         self.refuse_batch(problem)
         if not self._committer.refused_batches:  # log this once, because the disk may be full for a long time
             text = "%s cannot store messages and refuses them until it can; reading continues: %s"
-            logger.error(text, data, error)
+            logger.error(text, replica, error)
         self._committer.refused_batches += 1
-        data.problems.set(Source.WRITES, problem)
+        replica.problems.set(Source.WRITES, problem)
 
     def note_stored_again(self) -> None:
         """Report that writes work again."""
         refused, self._committer.refused_batches = self._committer.refused_batches, 0
-        logger.warning("%s stores messages again; %d batches were refused", self._data, refused)
-        self._data.problems.set(Source.WRITES, None)
+        logger.warning("%s stores messages again; %d batches were refused", self._replica, refused)
+        self._replica.problems.set(Source.WRITES, None)
 
     async def try_to_write(self) -> None:
-        """Write to the disk as a trial, in case no message arrives that would show whether it works."""
+        """Probe the disk with a test write, so that recovery is detected even if no messages arrive."""
         try:
-            await trio.to_thread.run_sync(write_trial, self._data.directory)
+            await trio.to_thread.run_sync(write_trial, self._replica.directory)
         except OSError:
             return
         if self._committer.refused_batches:
             self.note_stored_again()
 
     def bound_waiting_acks(self, enough_in_sync: bool) -> None:
-        """Limit the acks that wait. If they wait for the disk, the ingest connection stops reading. If they
-        wait because too few replicas are in sync, which may last, they are refused."""
-        data, sink = self._data, self._sink
+        """Bound the number of pending acks.
+
+        If they are waiting for the disk, the ingest connection stops reading. If they are waiting because the
+        ISR is too small, which can last a long time, the messages get negative acks.
+        """
+        replica, sink = self._replica, self._sink
         if not enough_in_sync:
-            sink.reason = str(data.problems.get(Source.METADATA) or "")
+            sink.reason = str(replica.problems.get(Source.METADATA) or "")
             sink.refuse_uncommitted(self._clock())
-            data.send_refusals(sink)
+            replica.send_refusals(sink)
         else:
             self._ingest.pause_reads(self)
 
     def append_own(self, builder: BatchBuilder) -> bool:
-        """Append records of the server itself, after the messages that have arrived. Returns False if this
-        leader stores nothing now. Raises OSError and LogError."""
+        """Append records that the server generated, after the messages that have already arrived.
+
+        Returns False if this leader is not storing messages now. Raises OSError and LogError.
+        """
         self._committer.append()
         if self.ended or self._sink.holding:
             return False
@@ -374,16 +401,17 @@ class LeaderRole(Role):
     # -- storing copies, of a backup or for a mirror -----------------------------------------------------
 
     async def begin_at(self, offset: int) -> None:
-        """Let an empty log begin at an offset, while new messages are refused. Raises OSError, LogError."""
-        data = self._data
+        """Set the start offset of an empty log. Publishes must be rejected meanwhile. Raises
+        OSError, LogError."""
+        replica = self._replica
         await trio.to_thread.run_sync(self._log.maintenance.begin_at, offset)
-        data.messages_changed()
+        replica.messages_changed()
         if self.ended:
-            return  # another broker leads, and decides
+            return  # the new leader determines the start offset
         if self.followers is not None:
-            data.begin_epoch()  # its record is gone with the old file
+            replica.begin_epoch()  # the epoch record was deleted with the old segment
             self.followers.begins_anew()
-        self._continue_behind()
+        self._commit_appended()
 
     def restore(self, builder: BatchBuilder, offset: int) -> None:
         """Append messages of a backup or of another cluster. New messages have to be refused meanwhile.
@@ -394,32 +422,35 @@ class LeaderRole(Role):
 
         Raises OSError and LogError.
         """
-        data, log, count, size = self._data, self._log, builder.count, builder.size
-        if data.space is not None and data.space.problem is not None:
-            raise OSError(errno.ENOSPC, str(data.space.problem))
-        data.active_at = time.monotonic()
+        replica, log, count, size = self._replica, self._log, builder.count, builder.size
+        if replica.space is not None and replica.space.problem is not None:
+            raise OSError(errno.ENOSPC, str(replica.space.problem))
+        replica.active_at = time.monotonic()
         if offset > log.next_offset:
             log.writer.append_gap(offset)
         if count:
-            log.writer.append(builder, data.model.leader_epoch)
+            log.writer.append(builder, replica.model.leader_epoch)
             builder.reset()
         self._committer.note_appended(count, size)
-        self._continue_behind()
+        self._commit_appended()
 
-    def _continue_behind(self) -> None:
-        """Commit what was appended, and give new messages the offsets behind it."""
+    def _commit_appended(self) -> None:
+        """Commit the appended records, and assign the following offsets to new messages."""
         self._sink.skip_to(self._log.next_offset)
         self.commit_stored()
 
     # -- committing --------------------------------------------------------------------------------------
 
     def commit_stored(self) -> None:
-        """Commit what this replica has stored according to the sync policy, and have the rest synced."""
+        """Commit the messages that the sync policy considers stored, and request a sync of the rest."""
         self._committer.commit_stored()
 
     def _refuse_waiting(self, reason: str) -> None:
-        """Refuse the messages that have been accepted but not acked. The next leader may commit those in the
-        log, so their reason does not ask to publish them again."""
+        """Send negative acks for the messages that were accepted but not yet acked.
+
+        The next leader may still commit those that are in the log, so their negative acks report an unknown
+        outcome instead of asking for a resend.
+        """
         sink = self._sink
         sink.reason = reason
         sink.refuse(self._clock())
@@ -427,7 +458,7 @@ class LeaderRole(Role):
             sink.reason = reason.removesuffix(PUBLISH_AGAIN) + MAY_BE_STORED
         self._committer.refuse_waiting()
         sink.reason = reason
-        self._data.send_refusals(sink)
+        self._replica.send_refusals(sink)
 
     # -- callbacks of the log ----------------------------------------------------------------------------
 
@@ -437,10 +468,10 @@ class LeaderRole(Role):
         return self._sink.acks_wait
 
     def synced(self, offset: int) -> None:
-        """Commit what is on disk, if the sync policy demands that."""
+        """Commit the messages that were waiting for this sync, and resume reading from NATS."""
         self._committer.synced(offset)
         self._ingest.resume_reads(self)
 
     def advanced(self) -> None:
-        """Commit what the followers have."""
+        """Commit the messages that the followers have now replicated."""
         self._committer.commit(self._log.next_offset)

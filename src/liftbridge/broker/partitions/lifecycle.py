@@ -8,7 +8,7 @@ Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
 - A role begins after all tasks of the previous one have ended.
 - A failed log is closed and unused before its directory is opened again.
-- However the task ends, the log is closed by then, and no thread uses the directory.
+- When the task ends for any reason, the log is closed and no thread is using its directory.
 - Messages that were held for a leader are stored by it, or passed on to the next one.
 
 Tests: tests/broker/test_partition_health.py, tests/system/clustering/test_deposed_leader.py.
@@ -26,38 +26,39 @@ import trio
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.partition_health import Cause, Problem, log_problem
-from liftbridge.broker.partitions.auto_pause import AutoPause, seconds_until_idle
-from liftbridge.broker.partitions.backoff import Backoff
-from liftbridge.broker.partitions.cleaner import Cleaner
-from liftbridge.broker.partitions.eraser import Eraser
+from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
+from liftbridge.broker.partitions.cleaner import LogCleaner
+from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.following import FollowerRole
 from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.offline import OfflineRole
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.replica_log import Services
-from liftbridge.broker.partitions.role import Role, role_changes
-from liftbridge.broker.partitions.state import Event, State
+from liftbridge.broker.partitions.replica_log import ReplicaDependencies
+from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
+from liftbridge.broker.partitions.role import ReplicaRole, role_changes
+from liftbridge.broker.partitions.state import ReplicaEvent, State
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, Pacer
 from liftbridge.log import Keyring, delete_log
 from liftbridge.log.encryption_keys import MasterKeyError
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
-LAST_MESSAGES_SECONDS = 1.0
+DRAIN_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.partition")
 
 
 class ReplicaLifecycle:
-    """Runs the replicas of a server. `run` is the task of one. `power_lost` is as in `Log.open`."""
+    """The logic of the per-replica tasks on a server; `run` is one such task. For `power_lost`,
+    see `Log.open`."""
 
     def __init__(
         self,
         config: Config,
-        services: Services,
-        cleaner: Cleaner,
-        eraser: Eraser,
-        autopause: AutoPause,
+        services: ReplicaDependencies,
+        cleaner: LogCleaner,
+        eraser: LogEraser,
+        autopause: IdlePartitionPauser,
         *,
         power_lost: bool,
     ) -> None:
@@ -70,7 +71,7 @@ class ReplicaLifecycle:
         self._eraser = eraser
         self._autopause = autopause
         self._power_lost = power_lost
-        self._backoff = Backoff()
+        self._retries = ReplicaRetryScheduler()
         self._pacer = Pacer()
         self._opening = trio.Semaphore(PARTITIONS_PER_SLICE)
 
@@ -85,14 +86,17 @@ class ReplicaLifecycle:
                 try:
                     if partition.offline is not None:
                         await self._back_off(partition, partition.offline)
-                        await self._backoff.retry(partition, partial(self._reopen, partition))
-                    elif (role := await self._begin_role(partition)) is not None:
+                        await self._retries.retry(partition, partial(self._reopen, partition))
+                        continue
+                    if partition.elected:
+                        await self._held_messages.finish(key_of(partition))
+                    if (role := partition.begin_role()) is not None:
                         async with trio.open_nursery() as role.nursery:
                             if isinstance(role, LeaderRole):
                                 await self._lead(partition, role)
                             else:
                                 await self._follow(partition, role)
-                except Exception as error:  # a defect must affect one partition only
+                except Exception as error:  # a bug must not affect other partitions
                     logger.exception("%s has failed", partition)
                     partition.data.fail(f"its task has failed: {error!r}")
         finally:
@@ -119,22 +123,16 @@ class ReplicaLifecycle:
 
     # -- leading and following ---------------------------------------------------------------------------
 
-    async def _begin_role(self, partition: Partition) -> LeaderRole | FollowerRole | None:
-        """Return the role that the metadata assigns, or None if the replica is closing or offline by then."""
-        if partition.elected:
-            await self._held_messages.finish(key_of(partition))
-        return partition.begin_role()
-
     async def _lead(self, partition: Partition, role: LeaderRole) -> None:
-        """Take over, and sleep while the role stores messages. Only a failed write and idleness need this
-        task."""
+        """Take over as leader, then sleep, waking only to retry after a failed write or to pause
+        when idle."""
         try:
             await self._take_over(partition, role)
             while role.nursery is not None:
                 if (problem := partition.broken) is not None:
-                    with self._backoff.delay(partition, problem.cause):
+                    with self._retries.delay(partition, problem.cause):
                         await trio.sleep_forever()
-                    await self._backoff.retry(partition, role.try_to_write)
+                    await self._retries.retry(partition, role.try_to_write)
                 elif (seconds := seconds_until_idle(partition)) == inf:
                     await partition.sleep()
                 elif seconds > 0:
@@ -143,10 +141,10 @@ class ReplicaLifecycle:
                 else:
                     await self._autopause.request(partition)
         finally:
-            role.cancel()  # it continues to store messages if the replica closes
+            role.cancel()  # not `end`: a closing leader still stores incoming messages
 
     async def _take_over(self, partition: Partition, role: LeaderRole) -> None:
-        """Subscribe at NATS, and store the messages that earlier leaders have held (`held_messages.py`)."""
+        """Subscribe to NATS, and store the messages that earlier leaders have held (`held_messages.py`)."""
         role.commit_stored()
         key, held = key_of(partition), b""
         try:
@@ -166,21 +164,21 @@ class ReplicaLifecycle:
         if role.ended:
             return
         partition.data.active_at = time.monotonic()
-        partition.transition(Event.LEADS)
+        partition.transition(ReplicaEvent.LEADS)
         if partition.state is State.LEADING and partition.records:
             text, end = "%s leads at offset %d on subject %s", partition.data.log.next_offset
             role_changes.info(text, partition, end, ", ".join(partition.stream.partition_subjects(key[1])))
         self._set_ready(partition)
 
     async def _follow(self, partition: Partition, role: FollowerRole) -> None:
-        """Sleep while the role copies the log of whichever other broker leads."""
+        """Start following, and sleep until the role is cancelled."""
         try:
             role.follow()
             self._set_ready(partition)
             while role.nursery is not None:
                 await partition.sleep()
         finally:
-            role.end()  # without its nursery, it could not truncate the log
+            role.end()  # a follower cannot truncate the log without its nursery
 
     def _set_ready(self, partition: Partition) -> None:
         """Let publishers, subscribers and maintenance use a replica whose role has begun."""
@@ -192,14 +190,16 @@ class ReplicaLifecycle:
     # -- failures ----------------------------------------------------------------------------------------
 
     async def _back_off(self, partition: Partition, offline: OfflineRole) -> None:
-        """Refuse messages until the next retry is due, or until the metadata allows to replace the log."""
+        """Refuse messages until the next retry is due, or until the metadata allows the log to be
+        replaced."""
         was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
-        with self._backoff.delay(partition, offline.problem.cause):
+        with self._retries.delay(partition, offline.problem.cause):
             while not partition.closing:
                 if self._is_replaceable(partition, offline) and not was_replaceable:
                     return
                 if epoch != self._replicator.broker_epoch:
-                    # The controller refuses what this server has proposed before its registration.
+                    # The controller rejects proposals from before this server's registration, so withdraw
+                    # again.
                     epoch = self._replicator.broker_epoch
                     partition.withdraw(lost=offline.is_lost)
                 # In a load-balance group, another member can store the messages.
@@ -212,8 +212,10 @@ class ReplicaLifecycle:
                     await partition.sleep()
 
     async def _reopen(self, partition: Partition) -> None:
-        """Open the log again, because only this shows what is on the disk after a failed fdatasync. The
-        partition stays offline if that fails."""
+        """Reopen a failed log, which is the only way to learn what is on disk after a failed fdatasync.
+
+        The partition stays offline if this fails.
+        """
         data, offline = partition.data, partition.offline
         assert offline is not None, f"{partition} is opened again without a failure"
         failure = offline.problem
@@ -246,7 +248,7 @@ class ReplicaLifecycle:
         logger.warning("%s works again, at offset %d; the problem was: %s", partition, end, failure.reason)
 
     def _is_replaceable(self, partition: Partition, offline: OfflineRole) -> bool:
-        """Whether the log is damaged or outdated, and another server has everything."""
+        """Whether the log is damaged or outdated, and another server has all committed messages."""
         return offline.is_lost and self._replicator.is_replaceable(partition.model)
 
     async def _delete_log(self, partition: Partition, offline: OfflineRole) -> bool:
@@ -262,7 +264,7 @@ class ReplicaLifecycle:
         return True
 
     async def _read_keys(self) -> None:
-        """Read the file with older master keys again."""
+        """Reload the file of old master keys."""
         if self._old_keys_file is not None and self._keyring is not None:
             try:
                 self._keyring = await trio.to_thread.run_sync(Keyring.load, os.environ, self._old_keys_file)
@@ -272,13 +274,15 @@ class ReplicaLifecycle:
     # -- closing -----------------------------------------------------------------------------------------
 
     async def _close(self, partition: Partition) -> None:
-        """Stop receiving, sync and close the log, and send the last acks. A leader can be deposed during each
-        of these steps."""
+        """Stop receiving, sync and close the log, and send the last acks.
+
+        A leader can be deposed during any of these steps.
+        """
         self._cleaner.discard(partition)
         self._repairer.discard(partition)
-        self._backoff.discard(partition)
+        self._retries.discard(partition)
         if partition.leading is not None and partition.leads:
-            with trio.move_on_after(LAST_MESSAGES_SECONDS):
+            with trio.move_on_after(DRAIN_TIMEOUT):
                 await partition.leading.finish()
         if partition.leading is not None:
             partition.leading.close()
@@ -290,9 +294,11 @@ class ReplicaLifecycle:
             if partition.leading is not None:
                 reason = f"the log could not be closed: {error}"
                 partition.take_offline(log_problem(reason, error, Cause.WRITE_FAILED))
+            elif partition.offline is None:  # an offline replica has already logged its failure
+                logger.warning("%s: the log could not be closed: %s", partition, error)
         if partition.leading is not None:
             partition.leading.closed(paused=partition.state is State.PAUSED)
-        partition.transition(Event.CLOSED, Role())
+        partition.transition(ReplicaEvent.CLOSED, ReplicaRole())
         if partition.state is State.PAUSED:
             partition.data.release()
         partition.closed = True

@@ -26,8 +26,9 @@ from liftbridge.util.quantities import SECOND
 DELAY_BEYOND_RETENTION = "delay_beyond_retention"
 
 
-class Retentions(dict[bytes, int]):
-    """How long streams keep messages, in ns by name; 0 is for ever. Publish calls look this up in C."""
+class RetentionCache(dict[bytes, int]):
+    """A cache of each stream's retention age in ns (0 for unlimited), by name. The C publish
+    pipeline reads it."""
 
     def __init__(self, config: Config, controller: Controller) -> None:
         self._config, self._state = config, controller.state
@@ -40,7 +41,8 @@ class Retentions(dict[bytes, int]):
         return self[name]
 
     def check(self, headers: Mapping[str, bytes], streams: Iterable[str]) -> None:
-        """Raise INVALID_ARGUMENT if a message would be gone from all of some streams before it is due."""
+        """Raise INVALID_ARGUMENT if every one of `streams` would remove a delayed message before
+        it is due."""
         message = api_pb2.Message(headers=headers).SerializeToString()
         refusals = [delay_refusal(message, name, self[name]) for name in map(str.encode, streams)]
         if refusals and all(refusals):
@@ -48,7 +50,7 @@ class Retentions(dict[bytes, int]):
 
 
 def delay_beyond_retention(partition: Partition, delay: int) -> ServerProblem | None:
-    """Return the problem of a partition that has a job with this delay, if its retention is shorter."""
+    """Return a health problem if a job with this delay would outlive the partition's retention."""
     retention, name = partition.settings.log.retention_max_age_ns, partition.stream.name
     if not 0 < retention < delay:
         return None

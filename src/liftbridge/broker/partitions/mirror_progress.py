@@ -1,6 +1,7 @@
-"""How far a partition of a mirror is behind its source. `broker/mirrors/copier.py` tells it what it sees.
+"""Tracks how far a mirror partition lags behind its source. `broker/mirrors/copier.py` updates it.
 
-Invariant: the lag is unknown while nothing is copied. An old lag of 0 would hide that.
+Invariant: the lag is unknown while copying is interrupted, because a stale lag of 0 would hide
+the interruption.
 
 Tests: tests/system/server/test_server_mirrors.py.
 """
@@ -9,14 +10,14 @@ from __future__ import annotations
 
 
 class MirrorProgress:
-    """The progress during one leadership. Times are ns since the epoch.
+    """The progress of a mirror partition during one leadership. Times are in ns since the epoch.
 
     Attributes:
-        source_end: the source had committed everything below this offset when it answered last. -1 before.
-        complete_ns: the mirror has everything that the source had at this time. It begins as the time of the
-            last message, which is 0 without any.
-        copying: whether the source answers, and has the same history.
-        state_ns: in partition 0, the time of the consumer state that this leader has copied. 0 before.
+        source_end: the end of the source's committed offsets in its last response, or -1 before the first.
+        complete_ns: the mirror has everything that the source had at this time. Initially the timestamp of
+            the last message, or 0 for an empty log.
+        copying: whether the source is reachable and has the same history.
+        state_ns: for partition 0, when this leader last copied the consumer state, or 0 if it has not yet.
     """
 
     __slots__ = ("_goal", "complete_ns", "copying", "source_end", "state_ns")
@@ -26,10 +27,10 @@ class MirrorProgress:
         self.complete_ns = complete_ns
         self.copying = False
         self.state_ns = 0
-        self._goal: tuple[int, int] | None = None  # an end of the source that is not reached, and its time
+        self._goal: tuple[int, int] | None = None  # (source end, time seen) that the mirror has yet to reach
 
     def note(self, source_end: int, seen_ns: int, high_watermark: int) -> None:
-        """The source had this end at a time, and the mirror has this high watermark now."""
+        """Record the source's end offset as seen at `seen_ns`, and the mirror's current high watermark."""
         self.copying, self.source_end = True, source_end
         if source_end <= high_watermark + 1:
             self.complete_ns, self._goal = seen_ns, None

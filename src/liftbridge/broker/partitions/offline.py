@@ -1,7 +1,7 @@
 """The role of a replica whose log is unusable: it refuses messages with the reason.
 
-Its task opens the log again until that succeeds (`lifecycle.py`). Meanwhile, publishers get negative
-acks. Otherwise they would wait for acks in vain.
+The replica's task keeps trying to reopen the log (`lifecycle.py`). In the meantime, publishers get negative
+acks so that they do not have to wait for a timeout.
 """
 
 from __future__ import annotations
@@ -9,33 +9,30 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.broker.partition_health import Cause, Problem
-from liftbridge.broker.partitions.reception import Reception
+from liftbridge.broker.partitions.reception import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
-from liftbridge.broker.partitions.role import Role
+from liftbridge.broker.partitions.role import ReplicaRole
 
 
-class OfflineRole(Role):
-    """Refuses messages until the log is open again.
+class OfflineRole(ReplicaRole):
+    """The role of a replica whose log is unusable because of `problem`. It sends negative acks.
 
     Arguments:
-        refusals: the subscription of the last role, if it had one.
-
-    Attributes:
-        problem: why the log is unusable.
+        refusals: the NATS subscriptions of the previous role, if it had any.
     """
 
-    __slots__ = ("_data", "_sink", "problem")
+    __slots__ = ("_replica", "_sink", "problem")
 
-    def __init__(self, data: ReplicaLog, problem: Problem, refusals: Reception | None) -> None:
+    def __init__(self, replica: ReplicaLog, problem: Problem, refusals: NatsSubscriptions | None) -> None:
         super().__init__(refusals)
-        self._data = data
-        self._sink = data.make_sink(self) if refusals is None else refusals.sink
+        self._replica = replica
+        self._sink = replica.make_sink(self) if refusals is None else refusals.sink
         self._sink.readonly = True
         self.problem = problem
         self.explain(problem)
 
     def explain(self, problem: Problem) -> None:
-        """Change the reason. It keeps the time at which the problem began."""
+        """Replace the problem, keeping its start time if the cause is unchanged."""
         if problem.cause is self.problem.cause:
             problem = replace(problem, since_ns=self.problem.since_ns)
         self.problem = problem
@@ -48,15 +45,16 @@ class OfflineRole(Role):
 
     @property
     def refuses(self) -> bool:
-        """Whether NATS delivers messages. The subscription of a leader may have ended before it began."""
+        """Whether NATS delivers messages to reject. Subscriptions inherited from a leader may
+        never have started."""
         return self.refusals is not None and self.refusals.active
 
     async def refuse(self, group: str) -> None:
-        """Subscribe in a queue group, to refuse messages from here on."""
-        self.refusals = self._data.reception(self._sink, group)
+        """Subscribe in a NATS queue group in order to reject incoming messages."""
+        self.refusals = self._replica.reception(self._sink, group)
         # The partition has a more severe problem than a refused subscription.
         await self.refusals.begin(lambda _: None)
 
     def on_messages(self) -> None:
         """Send the negative acks for messages that have arrived."""
-        self._data.send_refusals(self._sink)
+        self._replica.send_refusals(self._sink)

@@ -1,7 +1,7 @@
-"""The part of the server that stores and delivers the messages of its partitions.
+"""The service that stores and delivers the messages of this server's partitions.
 
-An orderly stop closes the partitions. On return, their messages are on disk, and NATS has their acks and
-copies.
+A graceful shutdown closes the partitions, and waits until their messages are on disk and NATS has received
+the outstanding acks and copies.
 
 Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_lost_data.py.
 """
@@ -21,17 +21,16 @@ from liftbridge.broker.cluster.sessions import LocalPartitions
 from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.part import Storage
 from liftbridge.broker.partition_health import Cause
-from liftbridge.broker.partitions.auto_pause import AutoPause
-from liftbridge.broker.partitions.cleaner import Cleaner
-from liftbridge.broker.partitions.eraser import Eraser
-from liftbridge.broker.partitions.ingest import Ingest
+from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
+from liftbridge.broker.partitions.cleaner import LogCleaner
+from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
-from liftbridge.broker.partitions.long_delays import Retentions
+from liftbridge.broker.partitions.long_delays import RetentionCache
 from liftbridge.broker.partitions.partition import Partition, State
 from liftbridge.broker.partitions.pausing import PauseManager
 from liftbridge.broker.partitions.publisher import Publisher
 from liftbridge.broker.partitions.readiness import READY, Readiness
-from liftbridge.broker.partitions.scrubber import Scrubber
+from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.partitions.streams import Streams
 from liftbridge.broker.parts import Part, Parts, ServerProblem
 from liftbridge.broker.replication.part import Replication
@@ -40,26 +39,22 @@ from liftbridge.log import Throttle
 from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.prometheus import Families, Kind
 
-# The time limit of a stop for acks and copies to NATS.
-LAST_ACKS_SECONDS = 2.0
-# How often the server looks how far its replicas are behind.
-LOOK_SECONDS = 2.0
+# How long a shutdown waits for NATS to receive the last acks and copies.
+LAST_ACKS_TIMEOUT = 2.0
+# How often the progress of replicas that are catching up is updated.
+CATCH_UP_POLL_INTERVAL = 2.0
 
 logger = logging.getLogger("liftbridge.streams")
 
 
 class Partitions(Part):
-    """See the module.
+    """The service that runs the partition replicas of this server and their background maintenance.
 
     Attributes:
-        streams: the partitions.
+        streams: starts, stops and looks up the replicas.
         publisher: publishes to partitions, here and on other servers.
-        retentions: how long streams keep messages, for the check of delays.
-        readiness, pausing: wait for partitions, pause and resume them.
-        transfer: transfers their leaderships to other servers.
-        local: what the controller asks this server about them.
-        scrubber: checks stored messages.
-        eraser: removes erased messages from the files.
+        transfer: moves leaderships to other servers.
+        local: the callbacks through which the controller queries the replicas.
     """
 
     def __init__(self, parts: Parts) -> None:
@@ -69,44 +64,36 @@ class Partitions(Part):
         self._max_listed = config.http.metrics_max_partitions
         self._remember_boot = storage.remember_boot
         self._acks = connections.acks
-        self._autopause = AutoPause()
+        self._autopause = IdlePartitionPauser()
         cleaner_rate = Throttle(config.streams.cleaner_max_rate)
-        self.eraser = Eraser(cleaner_rate)
-        self._cleaner = Cleaner(
+        self.eraser = LogEraser(cleaner_rate)
+        self._cleaner = LogCleaner(
             workers=config.streams.cleaner_workers,
             compactions=config.streams.compact_max_goroutines,
             throttle=cleaner_rate,
             clock=storage.clock.now,
         )
         self.publisher = Publisher(connections.publishes, config.clustering.namespace, parts.turn)
-        self.retentions = self.publisher.routes.retentions = Retentions(config, controller)
+        self.retentions = self.publisher.routes.retentions = RetentionCache(config, controller)
         self.streams = Streams(
             config,
             parts.data.path,
             controller.state,
             broker=controller.broker,
             registered=cluster.is_registered,
-            ingest=Ingest(connections.streams, connections.acks),
-            acks=connections.acks,
-            router=self.publisher.router,
-            flusher=storage.flusher,
+            connections=connections,
+            storage=storage,
+            replication=replication,
+            publisher=self.publisher,
             cleaner=self._cleaner,
             eraser=self.eraser,
-            space=storage.space,
-            routes=self.publisher.routes,
-            paths=self.publisher.paths,
-            power_lost=storage.power_lost,
             autopause=self._autopause,
-            replicator=replication.replicator,
-            repairer=replication.repairer,
-            held_messages=replication.held_messages,
-            published=self.publisher.published,
         )
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
         controller.subscribe(replication.replicator.on_operation)
         self._progress = CatchUpProgress(self.streams, cluster.refill)
         self._scrub_rate = Throttle(config.streams.scrub_rate)
-        self.scrubber = Scrubber(
+        self.scrubber = LogScrubber(
             self.streams,
             replication.use(self.streams.replica, self._scrub_rate.take),
             self._scrub_rate,
@@ -147,19 +134,19 @@ class Partitions(Part):
         await self._remember_boot()
 
     def start_scrubbing(self) -> None:
-        """Check stored messages from now on."""
+        """Start verifying stored messages in the background."""
         self.tasks.start_soon(self.scrubber.run)
 
     async def stop(self) -> None:
         self._cleaner.stop()
         self._scrub_rate.stop()
         await self.streams.stop()
-        with trio.move_on_after(LAST_ACKS_SECONDS):
+        with trio.move_on_after(LAST_ACKS_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._acks.drain)
                 nursery.start_soon(self.publisher.copies.drain)
 
-    # -- what it reports
+    # -- health and metrics
 
     def problems(self) -> Iterable[ServerProblem]:
         if self._progress.reason and self._progress.replicas:
@@ -167,82 +154,85 @@ class Partitions(Part):
         if hindrance := self.eraser.hindrance:
             yield ServerProblem("not_erased", hindrance)
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, metrics: Families) -> None:
         partitions = list(self.streams)
-        states = found.gauge("partitions", "Partitions of this server, by state.")
+        states = metrics.gauge("partitions", "Partitions of this server, by state.")
         counted = Counter(partition.state for partition in partitions)
         for state in State:
             states.add(counted[state], state=state.value)
         text = "Replicas of this server that are not in sync and are copied from other servers."
-        found.gauge("replicas_filling", text, self._progress.replicas)
-        found.gauge("replicas_missing_messages", "Messages that these replicas lack.", self._progress.missing)
+        metrics.gauge("replicas_filling", text, self._progress.replicas)
+        metrics.gauge(
+            "replicas_missing_messages", "Messages that these replicas lack.", self._progress.missing
+        )
         text = "Partitions of this server with a problem, by its cause."
-        problems = found.gauge("partitions_with_problem", text)
+        problems = metrics.gauge("partitions_with_problem", text)
         causes = Counter(problem.cause for each in partitions if (problem := each.problem) is not None)
         for cause in Cause:
             problems.add(causes[cause], cause=cause.value)
         text = "Time from the receipt of messages until their last ack, seconds."
-        acks = found.add("histogram", "ack_seconds", text)
+        acks = metrics.add("histogram", "ack_seconds", text)
         latency = self.streams.ack_latency
         acks.add_histogram(LATENCY_BOUNDS, latency.counts, latency.seconds)
         router = self.publisher.router
-        acks = found.counter("acks_received_total", "Acks for calls of this server, by kind.")
+        acks = metrics.counter("acks_received_total", "Acks for calls of this server, by kind.")
         acks.add(router.acks_received, kind="all")
         acks.add(router.acks_late, kind="late")
         acks.add(router.acks_malformed, kind="malformed")
-        self._add_copies(found)
-        self._add_messages(found, partitions)
-        self._add_checks(found)
+        self._add_copies(metrics)
+        self._add_messages(metrics, partitions)
+        self._add_checks(metrics)
 
-    def _add_copies(self, found: Families) -> None:
+    def _add_copies(self, metrics: Families) -> None:
         """Add the metrics of the direct path."""
         copies = self.publisher.copies
         text = "Messages of clients that this server gave to its own partitions before NATS."
-        found.counter("messages_direct_total", text, copies.total)
-        found.gauge("copies_unconfirmed", "Copies of these that NATS has not confirmed yet.", copies.count)
+        metrics.counter("messages_direct_total", text, copies.total)
+        metrics.gauge("copies_unconfirmed", "Copies of these that NATS has not confirmed yet.", copies.count)
         text = "Copies that were sent again, as the connection to NATS was lost."
-        found.counter("copies_repeated_total", text, copies.repeated)
+        metrics.counter("copies_repeated_total", text, copies.repeated)
         text = "Copies that returned from NATS, and were dropped."
-        found.counter("copies_returned_total", text, self.streams.counts.copies_dropped)
+        metrics.counter("copies_returned_total", text, self.streams.counts.copies_dropped)
 
-    def _add_messages(self, found: Families, partitions: Sequence[Partition]) -> None:
-        """Add the metrics of single partitions, unless there are too many, and their sums."""
+    def _add_messages(self, metrics: Families, partitions: Sequence[Partition]) -> None:
+        """Add the totals over all partitions, and per-partition metrics unless there are too many
+        partitions."""
         counts = self.streams.counts
         text = "Messages stored without their NATS headers, as those cannot be recorded."
-        found.counter("headers_dropped_total", text, counts.headers_dropped)
+        metrics.counter("headers_dropped_total", text, counts.headers_dropped)
         text = "Messages that were sent again, and recognised by their id."
-        found.counter("messages_duplicate_total", text, counts.duplicates)
+        metrics.counter("messages_duplicate_total", text, counts.duplicates)
         sums: dict[str, float] = {
             "messages_received_total": counts.messages_received,
             "bytes_received_total": counts.bytes_received,
             "messages_refused_total": counts.messages_refused,
         }
-        for name, kind, text, attribute in _OF_PARTITION:
+        for name, kind, text, attribute in _PARTITION_METRICS:
             value_of = attrgetter(attribute)
-            family = found.add(kind, f"partition_{name}", text)
+            family = metrics.add(kind, f"partition_{name}", text)
             for partition in partitions if len(partitions) <= self._max_listed else ():
                 labels = {"stream": partition.stream.name, "partition": str(partition.model.id)}
                 family.add(value_of(partition), **labels)
             if name in _SUMMED:
                 sums[name] = sum(value_of(partition) for partition in partitions)
-        for name, kind, text, _ in _OF_PARTITION:
+        for name, kind, text, _ in _PARTITION_METRICS:
             if name in sums:
-                found.add(kind, name, f"{text} All partitions together.", sums[name])
+                metrics.add(kind, name, f"{text} All partitions together.", sums[name])
 
-    def _add_checks(self, found: Families) -> None:
-        """Add the metrics of the search for damage, and of its repair."""
+    def _add_checks(self, metrics: Families) -> None:
+        """Add the metrics of the scrubber."""
         scrubber = self.scrubber
         text = "Bytes of stored messages that were read and checked in the background."
-        found.counter("scrub_bytes_total", text, scrubber.checked_bytes)
-        found.gauge("scrub_stored_bytes", "Bytes in complete segments.", scrubber.progress.stored)
+        metrics.counter("scrub_bytes_total", text, scrubber.checked_bytes)
+        metrics.gauge("scrub_stored_bytes", "Bytes in complete segments.", scrubber.progress.stored)
         text = "Bytes of these that were checked within streams.scrub.interval."
-        found.gauge("scrub_checked_bytes", text, scrubber.progress.checked)
+        metrics.gauge("scrub_checked_bytes", text, scrubber.progress.checked)
         text = "Offsets at which replicas were found to have different messages."
-        found.gauge("scrub_differing_offsets", text, scrubber.differing_offsets)
+        metrics.gauge("scrub_differing_offsets", text, scrubber.differing_offsets)
 
 
-# Name, kind, text, and the attribute of `Partition`.
-_OF_PARTITION: tuple[tuple[str, Kind, str, str], ...] = (
+# The per-partition metrics: name, type, help text, and the attribute of `Partition` that has the value.
+_PARTITION_METRICS: tuple[tuple[str, Kind, str, str], ...] = (
     ("messages_received_total", "counter", "Messages received.", "counts.messages_received"),
     ("bytes_received_total", "counter", "Their bytes.", "counts.bytes_received"),
     ("messages_refused_total", "counter", "Messages that were refused.", "counts.messages_refused"),
@@ -253,19 +243,19 @@ _OF_PARTITION: tuple[tuple[str, Kind, str, str], ...] = (
     ("unsynced_bytes", "gauge", "Bytes written since the last sync began.", "data.unsynced_bytes"),
     ("subscribers", "gauge", "Subscriptions that are open.", "subscribers"),
 )
-# Sums of gauges. The server itself keeps sums of counters, because partitions can disappear.
+# The gauges that are summed over all partitions. Counter totals are kept separately, because they must not
+# decrease when a partition is removed.
 _SUMMED = {"unsynced_bytes", "subscribers"}
 
 
 class CatchUpProgress:
-    """How far the replicas here that are not in sync are behind. Call `run`. A replica counts from when the
-    metadata has it here until it is in sync.
+    """The catch-up progress of this server's replicas that are not in the ISR. The task `run` updates it.
 
     Attributes:
-        replicas: how many they are.
+        replicas: how many replicas are catching up.
         messages: how many messages they have already.
         missing: how many committed messages they lack.
-        reason: why all replicas here have to be filled. Empty if they need not, or when they are in sync.
+        reason: why all replicas on this server have to be rebuilt, or "" if they do not or are back in sync.
     """
 
     def __init__(self, partitions: Iterable[Partition], reason: str) -> None:
@@ -276,11 +266,10 @@ class CatchUpProgress:
     async def run(self) -> None:
         """Update the figures until cancelled."""
         while True:
-            await self.look()
-            await trio.sleep(LOOK_SECONDS)
+            await self._update()
+            await trio.sleep(CATCH_UP_POLL_INTERVAL)
 
-    async def look(self) -> None:
-        """Update the figures."""
+    async def _update(self) -> None:
         replicas = messages = missing = 0
         async for partition in in_slices(self._partitions):
             progress = partition.fill_progress

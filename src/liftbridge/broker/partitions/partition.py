@@ -4,16 +4,16 @@ The metadata decides whether a replica leads or follows (`apply_metadata`). Its 
 work: a leader stores messages from NATS and sends acks, a follower copies the leader's log. `state.py` lists
 the states and the transitions between them.
 
-This module has what must happen at once, without waiting: it ends a role when the metadata changes or the log
-fails. The task of the replica (`lifecycle.py`) does the rest, and begins the next role.
+This module does what must happen synchronously: it ends a role when the metadata changes or the log fails.
+The task of the replica (`lifecycle.py`) does the rest, and begins the next role.
 
 A paused partition releases its log, its NATS subscription and its task. The object is never used again: a
 resume creates a new one for the same directory. A partition that is being paused still takes messages until
 `stop`, because messages that were published earlier may still arrive.
 
 If a paused partition has other replicas, a new object with `replicates_only` opens the log again. It leads or
-follows as usual, so a replica that has lost messages cannot lead. It receives no messages, and is paused to
-everybody else.
+follows as usual, so a replica that has lost messages cannot lead. It receives no messages, and appears paused
+to the rest of the server.
 
 A failure affects one partition, and `problem` has the reason. If the log is unusable, the partition is
 offline: another in-sync replica leads, and subscribers get an error.
@@ -39,10 +39,10 @@ from liftbridge.broker.partitions.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.following import FollowerRole
 from liftbridge.broker.partitions.leading import LeaderRole
 from liftbridge.broker.partitions.offline import OfflineRole
-from liftbridge.broker.partitions.problems import Problems
-from liftbridge.broker.partitions.replica_log import ReplicaLog, Services
-from liftbridge.broker.partitions.role import Role, role_changes
-from liftbridge.broker.partitions.state import ENDED, Event, State, after
+from liftbridge.broker.partitions.problems import PartitionProblems
+from liftbridge.broker.partitions.replica_log import ReplicaDependencies, ReplicaLog
+from liftbridge.broker.partitions.role import ReplicaRole, role_changes
+from liftbridge.broker.partitions.state import ENDED, ReplicaEvent, State, after
 from liftbridge.broker.replication.fetcher import Fetcher
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.comparison import Position
@@ -57,7 +57,7 @@ __all__ = ["LOST", "Partition", "State"]
 LOST = Position(0, 0, 0, lost=True)
 NOT_LEADER = "another server leads the partition, or nobody does; publish again"
 
-# Shared by all replicas that are ready, to save memory.
+# All ready replicas share this event, to save memory.
 _READY = trio.Event()
 _READY.set()
 
@@ -65,25 +65,24 @@ logger = logging.getLogger("liftbridge.partition")
 
 
 class Partition:
-    """A replica of one partition.
+    """This server's replica of one partition.
 
     Arguments:
-        directory: the directory of the log.
-        elected: whether this replica is the leader, according to the metadata. Its role follows.
-        replicates_only: whether the partition is paused, and open only for the other replicas.
+        elected: whether the metadata names this replica as the leader. The role changes slightly later.
+        replicates_only: whether the partition is paused, and its log is open only for replication.
         space: no messages are stored while it reports low disk space. None for no such limit.
-        changed: is called when `problem` has changed, or `ready` was set.
+        changed: called when `problem` changes or `ready` is set.
         counts: counters of received messages. A resumed partition continues them.
 
     Attributes:
         stream, model: the current metadata.
-        data: the log, and the role, which uses it.
+        data: the log and the current role.
         waiters: the tasks that wait until messages are committed, or the state changes.
         subscribers: the number of open subscriptions.
-        ready: set when the role has started, or will not.
-        prefix: the fields of the partition in each message that is sent to subscribers.
+        ready: set when the role has started, or when it is clear that it will not start.
+        prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may hold messages for this one.
-        checked: whether the log has been opened, which checks it after a power loss.
+        checked: whether the log has been opened once, and so has been verified after any power loss.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
     """
 
@@ -114,7 +113,7 @@ class Partition:
         model: PartitionModel,
         directory: Path,
         settings: PartitionSettings,
-        services: Services,
+        services: ReplicaDependencies,
         *,
         elected: bool,
         replicates_only: bool,
@@ -125,7 +124,7 @@ class Partition:
         self.stream = stream
         self.model = model
         self.waiters = CommitWaiters()
-        self._problems = Problems(
+        self._problems = PartitionProblems(
             services.ingest, space, metadata_problem(stream, model), self._problem_changed
         )
         self.data = ReplicaLog(
@@ -146,7 +145,7 @@ class Partition:
         self._state = State.PAUSED if model.paused and not replicates_only else State.OPENING
         self.subscribers = 0
         self.ready = _READY if model.paused else trio.Event()
-        self.closing = self.closed = self._state is State.PAUSED  # it gets no task and no log
+        self.closing = self.closed = self._state is State.PAUSED  # a paused replica has no task and no log
         self.checked = False
         self.elected = elected
         self.predecessor = ""
@@ -161,7 +160,7 @@ class Partition:
 
     @property
     def state(self) -> State:
-        """The state, as others see it."""
+        """The externally visible state. A replica that is open only for replication appears as paused."""
         if self.replicates_only and self._state not in (State.DELETED, State.MOVED):
             return State.PAUSED
         return self._state
@@ -182,13 +181,13 @@ class Partition:
 
     @property
     def leading(self) -> LeaderRole | None:
-        """The role of a replica that stores messages. None if it stores none."""
+        """The current role if this replica is the leader, and otherwise None."""
         role = self.data.role
         return role if isinstance(role, LeaderRole) else None
 
     @property
     def offline(self) -> OfflineRole | None:
-        """The role of a replica whose log is unusable. Otherwise None."""
+        """The current role if the log is unusable, and otherwise None."""
         role = self.data.role
         return role if isinstance(role, OfflineRole) else None
 
@@ -199,26 +198,32 @@ class Partition:
 
     @property
     def position(self) -> Position | None:
-        """The end of the log, for the election of a leader. None while it is unknown, because the log is
-        being opened or cannot be read. LOST, in contrast, lets others lead without this replica."""
+        """The end of the log, which the controller compares in a leader election.
+
+        None while the log is being opened or is unreadable. In contrast to None, LOST allows an election to
+        go ahead without this replica.
+        """
         if self.offline is not None:
             return LOST if self.offline.is_lost else None
         return self.data.position
 
     @property
     def proven(self) -> bool:
-        """Whether this replica may be elected: if it counts as in sync, its leader has confirmed that it has
-        everything that is committed."""
+        """Whether this replica is safe to elect.
+
+        A follower in the ISR is safe only after its leader has confirmed that it has all committed messages.
+        """
         own, model = self._broker, self.model
         if own not in model.isr or model.leader in ("", own):
             return True
         if self._state not in (State.OPENING, State.FOLLOWING):
-            return True  # it is paused, or offline and leaves the ISR
+            return True  # paused, or offline and about to leave the ISR
         return self._fetcher is not None and self._fetcher.machine.complete
 
     @property
     def fill_progress(self) -> tuple[int, int] | None:
-        """How many committed messages this replica has and lacks. None if it is in sync or follows nobody."""
+        """The numbers of committed messages that this follower has and lacks. None if in the ISR
+        or not fetching."""
         fetcher = self._fetcher
         if self._broker in self.model.isr or fetcher is None:
             return None
@@ -233,7 +238,7 @@ class Partition:
 
     @property
     def readable(self) -> bool:
-        """Whether clients may read committed messages here if they accept a follower."""
+        """Whether this replica can serve clients that allow reading from a follower."""
         if self.replicates_only:
             return False
         if self._state is not State.FOLLOWING:
@@ -257,28 +262,28 @@ class Partition:
     @property
     def established(self) -> bool:
         """Whether the high watermark is at least as high as any that an earlier leader has shown. A new
-        leader has to find this out first."""
+        leader must first confirm this with its followers."""
         followers = None if self.leading is None else self.leading.followers
         return followers is None or followers.machine.established
 
     @property
     def problem(self) -> Problem | None:
-        """Why messages cannot be stored or read, as far as this server knows. None if there is no problem.
-        The most severe of several problems."""
+        """The most severe known problem that affects storing or reading messages, or None."""
         if self._state in ENDED:
             return None
         return self._problems.worst(leads=self.elected) if self.offline is None else self.offline.problem
 
     @property
     def broken(self) -> Problem | None:
-        """The problem because of which the task retries, or None."""
+        """The failure that the replica's task is retrying to recover from, or None."""
         if self.closing or self._state in ENDED:
             return None
         return self._problems.get(Source.WRITES) if self.offline is None else self.offline.problem
 
     @property
     def subscription_refused(self) -> bool:
-        """Whether NATS refuses the subscription. Publishers would then wait for an ack in vain."""
+        """Whether NATS refuses the subscription to the main subject, so that publishers would
+        never get an ack."""
         return self._problems.get(Source.SUBSCRIPTION) is not None
 
     @property
@@ -294,17 +299,17 @@ class Partition:
 
     @property
     def sealed(self) -> bool:
-        """Whether this object gets no more messages. A mirror is readonly, too, but it grows."""
+        """Whether the log will not grow any more. A mirror is read-only for publishers, but still grows."""
         return self.replicates_only or (self.model.readonly and self.stream.mirror is None)
 
     @property
     def records(self) -> bool:
-        """Whether its leader subscribes to NATS."""
+        """Whether the leader of this partition subscribes to NATS."""
         return not self.replicates_only and self.stream.mirror is None
 
     @property
     def queue_group(self) -> str:
-        """The NATS queue group of a leader that takes over no messages from another one."""
+        """The NATS queue group for a leader that does not join the queue group of its predecessor."""
         return self.stream.group or f"{self.stream.stream_id}.{self.model.id}.{self.model.leader_epoch}"
 
     @property
@@ -315,29 +320,29 @@ class Partition:
     # -- problems ----------------------------------------------------------------------------------------
 
     def damage_changed(self, text: str) -> None:
-        """Describe the damage of the log that is known. An empty text means that there is none."""
+        """Set the problem that describes known damage to the log, or clear it if `text` is empty."""
         problem = Problem(Cause.LOG_DAMAGED, text, stores=True) if text else None
         self._problems.set(Source.DAMAGE, problem)
 
     def differences_changed(self, texts: Sequence[str]) -> None:
-        """Describe the messages that differ between the replicas."""
+        """Set the problem that describes differences between the replicas, or clear it if there are none."""
         more = f"; {len(texts) - 1} more" if len(texts) > 1 else ""
         advice = "compare the replicas with `liftbridge log dump`, and remove the log of the wrong one"
         problem = Problem(Cause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True) if texts else None
         self._problems.set(Source.DIFFERENCE, problem)
 
     def report_damage(self, offset: int, finder: str) -> None:
-        """Have the log repaired, which is damaged at an offset. `finder` is the part that has met it."""
+        """Request the repair of damage at an offset. `finder` names the component that detected it."""
         self._services.repairer.report(self, offset, finder)
 
     async def repaired(self, offset: int, finder: str) -> bool:
-        """Wait until a damaged offset is repaired. Returns False if it is not."""
+        """Wait for the repair of a damaged offset, and return whether it succeeded."""
         return await self._services.repairer.repaired(self, offset, finder)
 
     def take_offline(self, problem: Problem) -> None:
-        """The log is unusable. Let others lead, and refuse messages until the log is open again."""
+        """Mark the log as unusable: give up any leadership, and reject messages until the log is reopened."""
         if self.closing and self._state in ENDED and self.leading is None:
-            return  # it needs no log
+            return  # the replica has ended and no longer needs its log
         offline = self.offline
         if offline is None or offline.problem.reason != problem.reason:
             logger.error("%s is offline: %s", self, problem)
@@ -349,7 +354,7 @@ class Partition:
             # Another member of a load-balance group can store the messages.
             refusals = None if self.stream.group else self.data.role.take_refusals()
             offline = OfflineRole(self.data, problem, refusals)
-            self.transition(Event.FAILED, offline)
+            self.transition(ReplicaEvent.FAILED, offline)
             self.withdraw(lost=offline.is_lost)
         self._problem_changed()
 
@@ -357,8 +362,12 @@ class Partition:
         self.take_offline(log_problem(f"the leader epoch cannot begin: {error}", error, Cause.WRITE_FAILED))
 
     def withdraw(self, *, lost: bool) -> None:
-        """Let others lead and commit without this replica. `lost` says whether it may have lost messages. If
-        there are no others, this does nothing, because the controller could only elect this replica again."""
+        """Ask the controller to remove this replica from the ISR. `lost` means that it may have
+        lost messages.
+
+        This does nothing if no other replica could lead, because the controller would only elect
+        this one again.
+        """
         if self.successors and self._broker in self.model.isr:
             self._services.replicator.withdraw(self.data, lost=lost)
 
@@ -368,7 +377,7 @@ class Partition:
 
     # -- for the task of the replica ---------------------------------------------------------------------
 
-    def transition(self, event: Event, role: Role | None = None) -> None:
+    def transition(self, event: ReplicaEvent, role: ReplicaRole | None = None) -> None:
         """Change the state according to `state.py`. A new role replaces the current one, which ends."""
         before, self._state = self._state, after(self._state, event)
         if before is not self._state and self._state is State.OPENING:
@@ -385,7 +394,7 @@ class Partition:
             return None
         if not self.elected:
             follower = FollowerRole(self.data)
-            self.transition(Event.FOLLOWS, follower)
+            self.transition(ReplicaEvent.FOLLOWS, follower)
             return follower
         try:
             leader = LeaderRole(self.data)
@@ -393,17 +402,17 @@ class Partition:
             self._fail_to_lead(error)
             return None
         leader.refusals = self.data.role.take_refusals()
-        self.transition(Event.BEGINS, leader)
+        self.transition(ReplicaEvent.BEGINS, leader)
         return leader
 
     def reopened(self) -> None:
-        """The log is usable again. Messages are refused until the next role receives them."""
+        """Leave the offline state. Messages are still rejected until the next role subscribes."""
         if self._state is State.OFFLINE:  # otherwise it was paused, moved or deleted meanwhile
-            self.transition(Event.REOPENED, Role(self.data.role.take_refusals()))
+            self.transition(ReplicaEvent.REOPENED, ReplicaRole(self.data.role.take_refusals()))
             self._problem_changed()
 
     def set_ready(self) -> None:
-        """Let those continue who wait for the role to begin."""
+        """Wake the tasks that are waiting for the role to begin."""
         self.ready.set()
         self.ready = _READY
         self.waiters.wake()
@@ -414,8 +423,10 @@ class Partition:
             self.ready = trio.Event()
 
     def sleep(self) -> Awaitable[None]:
-        """Wait until the state, the settings or a problem has changed, or the metadata while offline. Await
-        the result at once. An event and a coroutine would add 1 KiB to each idle replica."""
+        """Wait for a change of the state, the settings or a problem, or, while offline, of the metadata.
+
+        The result must be awaited immediately. An event and a coroutine would add 1 KiB to each idle replica.
+        """
         self._sleeping = trio.lowlevel.current_task()
         return trio.lowlevel.wait_task_rescheduled(self._abort_sleep)  # noqa: ASYNC105
 
@@ -429,7 +440,7 @@ class Partition:
             trio.lowlevel.reschedule(task)
 
     def stop(self) -> None:
-        """Have the task close the log. A leader stores messages until then."""
+        """Ask the replica's task to close the log. A leader keeps storing messages until then."""
         self.closing = True
         self._wake_task()
         self.data.role.cancel()
@@ -444,7 +455,8 @@ class Partition:
     def apply_metadata(self, stream: Stream, model: PartitionModel, elected: bool) -> None:
         """Apply a change of the metadata. `elected` says whether this replica is the leader.
 
-        After a pause, `stop` has to be called. Readonly applies to messages that arrive later.
+        If the partition was paused, the caller must call `stop` later. A change to read-only affects only
+        messages that arrive afterwards.
         """
         affected = model is not self.model or elected != self.elected
         if model.leader != self.model.leader:
@@ -453,7 +465,7 @@ class Partition:
         if affected:
             self._problems.set(Source.METADATA, metadata_problem(stream, model))
             if model.paused and not self.replicates_only and self._state not in ENDED:
-                self.transition(Event.PAUSED)
+                self.transition(ReplicaEvent.PAUSED)
                 self.ready.set()
             if self.elected and not (elected and self._is_epoch_of(model)):
                 self.step_down()
@@ -465,7 +477,7 @@ class Partition:
                 except (OSError, LogError, ValueError) as error:
                     self._fail_to_lead(error)
             self.waiters.wake()
-        # Even if the partition is the same, this broker may have a new epoch.
+        # Even if the partition is unchanged, this server may have registered with a new epoch.
         if isinstance(self.data.role, FollowerRole):
             self.data.role.follow()
         elif self.offline is not None:
@@ -493,7 +505,7 @@ class Partition:
         self.stop()
         if self.leading is not None:
             self.leading.stop("the stream was deleted")
-        self.transition(Event.DELETED, Role(self.data.role.take_refusals()))
+        self.transition(ReplicaEvent.DELETED, ReplicaRole(self.data.role.take_refusals()))
 
     def mark_moved(self, stream: Stream, model: PartitionModel) -> None:
         """Stop, because the replica was moved to another broker. A leader holds new messages for that one."""
@@ -502,17 +514,20 @@ class Partition:
         self.elected = False
         if self.leading is not None:
             self._stop_leading(self.leading)
-        self.transition(Event.MOVED, Role())
+        self.transition(ReplicaEvent.MOVED, ReplicaRole())
 
     def leads_alone(self, model: PartitionModel) -> bool:
-        """Whether this leader continues although the metadata names none, because it is the only replica and
-        has all messages. So a server that stops still stores what arrives."""
+        """Return whether this sole replica keeps leading although the metadata names no leader.
+
+        It has all messages, so this is safe, and it lets a server that is shutting down store
+        incoming messages.
+        """
         own = self._broker
         alone = model.replicas == (own,) and own in model.elr
         return self.elected and alone and not model.leader and not model.paused
 
     def _is_epoch_of(self, model: PartitionModel) -> bool:
-        """Whether the leadership continues. Without other replicas, a new leader epoch changes nothing."""
+        """Return whether the current leadership is still valid. A sole replica ignores a new leader epoch."""
         if self.leading is not None and self.leading.mirror is not None and self.stream.mirror is None:
             return False  # the mirror was promoted
         followers = None if self.leading is None else self.leading.followers
@@ -522,25 +537,25 @@ class Partition:
         """Stop following at once: the previous leader must not count this replica as a follower."""
         self.elected = True
         if self._state is State.FOLLOWING or isinstance(self.data.role, FollowerRole):
-            self.transition(Event.ELECTED, Role())
+            self.transition(ReplicaEvent.ELECTED, ReplicaRole())
         elif self.offline is not None and self.broken is not None:
             self._clear_ready()  # until publishers get negative acks
-            if len(self.model.isr) > 1:  # otherwise the next retry does
+            if len(self.model.isr) > 1:  # otherwise the next retry withdraws
                 self.withdraw(lost=self.offline.is_lost)
 
     def step_down(self) -> None:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
         self.elected = False
         if self.leading is None:
-            self.data.role.end()  # it may refuse messages
+            self.data.role.end()  # the role may have a subscription that rejects messages
             return
         self._stop_leading(self.leading)
         if self.leads:
             role_changes.info("%s stopped leading at offset %d", self, self.data.log.next_offset)
-        self.transition(Event.DEPOSED, Role())
+        self.transition(ReplicaEvent.DEPOSED, ReplicaRole())
 
     def _stop_leading(self, leading: LeaderRole) -> None:
-        """Store no more messages, and hold those that arrive from here on for a successor."""
+        """Stop storing messages, and hold new ones for the successor if there is one."""
         own, model = self._broker, self.model
         has_successor = self._state is not State.PAUSED and model.leader not in ("", own)
         if leading.receives and has_successor and self._hands_over(own, model):
@@ -550,7 +565,9 @@ class Partition:
             leading.stop(NOT_LEADER)
 
     def _hands_over(self, broker: str, model: PartitionModel) -> bool:
-        """Whether a broker that led until `model` is alive and can hand over its messages. If it has left the
-        ISR, it was deposed and may be unresponsive."""
+        """Return whether the previous leader `broker` is alive and can hand over the messages that it holds.
+
+        A leader that has dropped out of the ISR was deposed, and may be unresponsive.
+        """
         moved = broker in model.isr or broker not in model.replicas
         return moved and self._services.held_messages.is_alive(broker)

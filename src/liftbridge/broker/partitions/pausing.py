@@ -31,19 +31,22 @@ from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
-# How long PauseStream waits until partitions have released their resources. They continue to do so
-# afterwards.
-RELEASE_SECONDS = 5.0
+# How long PauseStream waits for partitions to release their resources. The release continues after a timeout.
+RELEASE_TIMEOUT = 5.0
 # How long publishers wait until a new leader receives messages.
-READY_SECONDS = 5.0
+LEADER_READY_TIMEOUT = 5.0
+# How long to wait for the leader of a resumed partition. The controller may compare logs first, for up to 6
+# s.
+ELECTION_TIMEOUT = 8.0
 
 
 class NoRoomError(Exception):
-    """A resume would exceed the maximum number of partitions on this server. The text says so."""
+    """Resuming would exceed the maximum number of partitions on this server."""
 
 
 class PauseManager:
-    """Pauses and resumes partitions, and makes them readonly. `clock` returns ns since the epoch."""
+    """The handler that pauses and resumes partitions and makes them read-only. `clock` returns ns
+    since the epoch."""
 
     def __init__(
         self, controller: Controller, streams: Streams, readiness: Readiness, clock: Callable[[], int]
@@ -68,7 +71,7 @@ class PauseManager:
 
         stream = await self._controller.change(operation)
         assert isinstance(stream, Stream), "a pause always has an effect"
-        with trio.move_on_after(RELEASE_SECONDS):
+        with trio.move_on_after(RELEASE_TIMEOUT):
             await self._streams.wait_paused(stream, chosen_partitions(stream, partition_ids))
 
     async def pause_idle(self, partitions: Sequence[Partition]) -> None:
@@ -84,7 +87,7 @@ class PauseManager:
 
         stream = await self._controller.change(operation)
         if isinstance(stream, Stream):
-            with trio.move_on_after(RELEASE_SECONDS):
+            with trio.move_on_after(RELEASE_TIMEOUT):
                 await self._streams.wait_paused(stream, chosen)
 
     async def set_readonly(self, name: str, partition_ids: Sequence[int], *, readonly: bool) -> None:
@@ -101,8 +104,9 @@ class PauseManager:
         await self._controller.change(operation)
 
     async def ready(self, name: str, partition_id: int) -> None:
-        """Wait until a partition receives messages. A paused partition is resumed. If the pause said so, all
-        paused partitions of the stream are, whichever of them gets the message.
+        """Wait until a partition can receive messages, resuming it if it is paused.
+
+        If the stream was paused with `resume_all`, all its paused partitions are resumed.
 
         This may take as long as opening the log. Raises NoRoomError and MetadataError: NOT_FOUND if the
         partition does not exist, INTERNAL, UNKNOWN if nobody leads it or NATS refuses the subscription of
@@ -117,42 +121,41 @@ class PauseManager:
             raise MetadataError(MetadataCode.UNKNOWN, f"{partition} stores nothing now: {partition.refusal}")
 
     async def _wait_led(self, name: str, partition_id: int) -> None:
-        """Wait for the next leader of a partition that has lost its leader. A message that is sent before
-        reaches nobody. Raises MetadataError UNKNOWN if there is none in time."""
+        """Wait until a leaderless partition has a new leader, because a message sent earlier would be lost.
+
+        Raises MetadataError with code UNKNOWN on a timeout.
+        """
         state = self._controller.state
         key = state.stream(name).stream_id, partition_id
         until = self._streams.leaderless_until(key)
         if until is None:
             return
-        if not await self._readiness.wait_led_until(name, partition_id, until):
+        if not await self._readiness.wait_led(name, partition_id, until):
             model = state.partition(name, partition_id)
             advice = leaderless_problem(state.stream(name), model).advice
             text = f"nobody leads partition {partition_id} of stream {name!r}; {advice}"
             raise MetadataError(MetadataCode.UNKNOWN, text + PUBLISH_AGAIN)
-        # Later publishers do not wait. Otherwise, calls with short deadlines could end each time before the
-        # leader has answered, and nobody could publish.
+        # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the
+        # leader responds, and no publish would ever succeed.
         self._streams.found_leader(key)
-        with trio.move_on_after(READY_SECONDS):
+        with trio.move_on_after(LEADER_READY_TIMEOUT):
             await self._readiness.wait(state.stream(name), [partition_id])
 
     async def resumed(self, name: str, partition_id: int) -> None:
-        """Wait until a partition can be read. As `ready`, but the partition need not receive messages.
+        """Wait until a partition can be read, resuming it if it is paused.
 
         Raises the errors of `ready`.
         """
-        resumed = False
+        state, resumed = self._controller.state, False
         while True:
             if self._controller.state.partition(name, partition_id).paused:
                 await self._resume(name, partition_id)
-                await self._readiness.wait_led(name, partition_id)
+                await self._readiness.wait_led(name, partition_id, trio.current_time() + ELECTION_TIMEOUT)
                 resumed = True
             stream = self._controller.state.stream(name)
             await self._streams.wait_created(stream.stream_id)
             await self._streams.wait_unblocked((stream.stream_id, partition_id))
-            if (
-                resumed
-                and self._controller.state.partition(name, partition_id).leader != self._controller.broker
-            ):
+            if resumed and state.partition(name, partition_id).leader != self._controller.broker:
                 # Another broker leads the partition, and needs a moment to open it.
                 await self._readiness.wait(self._controller.state.stream(name), [partition_id])
             partition = self._streams.partition(name, partition_id)

@@ -6,7 +6,8 @@ key and no ack inbox, and does not name its partition. So its envelope travels s
 
 Invariant: no server publishes to a private subject before its leader has subscribed, although servers learn
 of an edit at different times. Leaders subscribe as soon as the stream has any value for the setting. An edit
-therefore stores "off" before the first "on", and never removes the value (`broker/api/stream_admin.py`).
+therefore stores "off" before the first "on", fails unless every leader confirms its subscriptions, and never
+removes the value (`broker/api/stream_admin.py`).
 
 Tests: tests/system/server/test_server_nats_neighbour.py.
 """
@@ -25,5 +26,5 @@ def plain_route(namespace: str, stream: Stream) -> PlainRoute | None:
 
 
 def private_prefix(route: PlainRoute, partition_id: int) -> bytes:
-    """Return the beginning of the private subjects of a partition."""
+    """Return the prefix of the private subjects of a partition."""
     return b"%s%d." % (route.prefix, partition_id)

@@ -1,8 +1,8 @@
 """The problems of one partition, and which of them matters most.
 
-Several parts of the server can keep a partition from storing messages or from being read. Each `Source` has
-at most one problem at a time. NATS and a full disk affect all partitions, so these problems are looked up and
-not stored here. The problem of an unusable log belongs to the role `OfflineRole` (`offline.py`).
+Several components can keep a partition from storing messages or from being read. Each `Source` has at most
+one problem at a time. NATS and a full disk affect all partitions, so these problems are looked up and not
+stored here. The problem of an unusable log belongs to the role `OfflineRole` (`offline.py`).
 
 Invariant: a problem keeps the time at which it began, even if its description changes.
 """
@@ -14,16 +14,16 @@ from dataclasses import replace
 
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Problem, Source
-from liftbridge.broker.partitions.ingest import Ingest
+from liftbridge.broker.partitions.ingest import IngestConnection
 
 
-class Problems:
-    """The problems of one partition.
+class PartitionProblems:
+    """The current health problems of one partition, at most one per `Source`.
 
     Arguments:
         ingest: the connection that delivers messages.
         space: the free space of the disk. None if it does not matter for the partition.
-        metadata: the problem that the metadata shows.
+        metadata: the initial problem that follows from the metadata, such as a missing leader.
         changed: is called when a problem has begun, changed or ended.
     """
 
@@ -31,7 +31,7 @@ class Problems:
 
     def __init__(
         self,
-        ingest: Ingest,
+        ingest: IngestConnection,
         space: DiskSpace | None,
         metadata: Problem | None,
         changed: Callable[[], None],
@@ -42,7 +42,6 @@ class Problems:
         self._found = {} if metadata is None else {Source.METADATA: metadata}
 
     def get(self, source: Source) -> Problem | None:
-        """Return the problem of a source."""
         return self._found.get(source)
 
     def set(self, source: Source, problem: Problem | None) -> None:
@@ -62,7 +61,7 @@ class Problems:
 
     @property
     def _flaw(self) -> Problem | None:
-        """What is wrong with some messages."""
+        """The most severe of the problems that affect only some messages."""
         found = self._found
         return (
             found.get(Source.MORE_SUBJECTS)

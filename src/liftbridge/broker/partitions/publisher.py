@@ -19,21 +19,16 @@ from typing import Any, TypeVar
 
 import trio
 
-from liftbridge.broker.partitions.copies import Copies
-from liftbridge.broker.partitions.direct_paths import DirectPaths
+from liftbridge.broker.partitions.copies import NatsCopyQueue
+from liftbridge.broker.partitions.direct_paths import DirectPathRegistry
 from liftbridge.core.metadata.validation import shown
-from liftbridge.native._wire import (
-    AckRouter,
-    PublishCall,
-    RouteTable,
-    encode_publish_envelope,
-)
+from liftbridge.native._wire import AckRouter, PublishCall, RouteTable, encode_publish_envelope
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailableError
 from liftbridge.net.sockets import Turn
 from liftbridge.proto import api_pb2
 
-# Clients recognize an unknown outcome by the end of these texts.
+# Clients match the endings of these messages to decide whether the outcome is unknown or they can resend.
 MAYBE_STORED = "the message may have been stored or not"
 ACKS_LOST = f"the server lost its connection to NATS before the ack came: {MAYBE_STORED}"
 NOT_READ = (
@@ -45,7 +40,7 @@ Owner = TypeVar("Owner")
 
 
 class PublishRefusedError(Exception):
-    """NATS does not accept this message. The text has the reason."""
+    """A message is too large for NATS."""
 
 
 class Signal:
@@ -65,21 +60,21 @@ class Signal:
 
 
 class Publisher:
-    """Publishes on a NATS connection of its own.
+    """The publisher that sends this server's messages to NATS and routes their acks back to the calls.
 
     Attributes:
         routes: maps streams to subjects.
-        paths, copies: for the messages that this server stores directly.
+        paths, copies: the direct paths to local leaders, and the NATS copies of messages that take them.
     """
 
     def __init__(self, connection: NatsConnection, namespace: str, turn: Turn) -> None:
         self._turn = turn
         self.connection = connection
         connection.on_lost, connection.on_refused = self._on_lost, self._on_refused
-        self._refused: set[str] = set()  # subjects, since the last turn
-        self.copies = Copies(connection, turn)
+        self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
+        self.copies = NatsCopyQueue(connection, turn)
         self.routes = RouteTable(self.copies)
-        self.paths = DirectPaths(self.routes, self.copies)
+        self.paths = DirectPathRegistry(self.routes, self.copies)
         self._sending: set[trio.Event] = set()  # publishes that wait for space in the write buffer
         prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
         self._inboxes = f"{prefix}.*.*"
@@ -90,7 +85,7 @@ class Publisher:
         await self.connection.subscribe(self._inboxes, self.router)
 
     def _on_lost(self) -> None:
-        """Answer all messages that wait for an ack."""
+        """Fail all messages that are waiting for an ack, because the connection was lost."""
         self.copies.lose()
         limit = self.connection.max_payload
         text = f"the message is larger than NATS accepts ({limit} bytes with its envelope, max_payload)"
@@ -104,7 +99,7 @@ class Publisher:
             self._answer_refused()
 
     def _answer_refused(self) -> None:
-        """Answer the messages that NATS has refused in this turn."""
+        """Fail the messages whose subjects NATS has refused in this read cycle."""
         refused, self._refused = self._refused, set()
         for subject in refused:
             text = (
@@ -114,11 +109,11 @@ class Publisher:
             self.router.refuse_subject(subject.encode(), text, f"; {MAYBE_STORED}")
 
     def open(self, owner: Owner, *, unary: bool) -> PublishCall[Owner]:
-        """Return a call with its own inbox. `router.close` must follow."""
+        """Return a publish call with its own ack inbox. The caller must release it with `router.close`."""
         return self.router.open(owner, self.routes, self.connection.writer, unary)
 
     async def feed(self, call: PublishCall[Any], frames: memoryview, failure: str | None) -> int:
-        """Wait for room on the connection, and then do as `PublishCall.feed`."""
+        """Wait for space in the send buffer, then call `PublishCall.feed`."""
         await self.connection.wait_room()
         with self._turn:
             return call.feed(frames, failure)
@@ -130,13 +125,13 @@ class Publisher:
         await self.connection.flush()
 
     async def publish(self, subject: str, message: api_pb2.Message) -> None:
-        """Publish a message of the server itself, without waiting for an ack.
+        """Publish a message that the server generated, without waiting for an ack.
 
         Raises PublishRefusedError if it is too large for NATS, and NatsUnavailableError.
         """
         payload = encode_publish_envelope(message.SerializeToString())
         if len(payload) > self.connection.max_payload:
-            await self.connection.check_max_payload()  # it may have been raised
+            await self.connection.check_max_payload()  # the limit may have been raised
         if len(payload) > self.connection.max_payload:
             raise PublishRefusedError(
                 f"the message takes {len(payload)} bytes with its envelope, NATS accepts "

@@ -1,9 +1,9 @@
 """Waits until partitions receive messages, on any server.
 
-A stream exists, and a paused partition is resumed, when the operation is committed. But messages that are
-published before the leader subscribes at NATS are lost. So the client gets its answer when the leaders are
-subscribed, or have failed. Leaders on other servers are asked once, and answer when they are ready. The
-caller sets the time limit.
+A stream is created or resumed as soon as the operation is committed, but messages published
+before the leader has subscribed to NATS are lost. The client therefore gets its response only
+when the leaders have subscribed or failed. Each remote leader receives one request, and responds
+when it is ready. The caller sets the timeout.
 
 Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_cluster.py.
 """
@@ -25,15 +25,13 @@ from liftbridge.proto import internal_pb2
 
 READY = "partitions.settled"
 # How long to wait until other servers know a stream.
-KNOWN_SECONDS = 1.0
-# How long to wait for the leader of a resumed partition. A comparison of logs takes up to 6 s.
-ELECTION_SECONDS = 8.0
+PROPAGATION_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
 class Readiness:
-    """Waits for partitions here and on other servers.
+    """A helper that waits until local and remote partition leaders are ready to receive messages.
 
     Arguments:
         ask: sends a request to another broker.
@@ -48,31 +46,31 @@ class Readiness:
         self._ask = ask
         self._linked = linked
 
-    async def wait_led(self, name: str, partition_id: int) -> None:
-        """Wait until a partition that runs again has a leader: the controller may compare the logs first.
+    async def wait_led(self, name: str, partition_id: int, until: float) -> bool:
+        """Wait until a partition has a leader or the deadline `until` passes, and return whether it has one.
 
-        Raises MetadataError if the partition does not exist any more.
+        Raises MetadataError if the partition no longer exists.
         """
-        await self.wait_led_until(name, partition_id, trio.current_time() + ELECTION_SECONDS)
-
-    async def wait_led_until(self, name: str, partition_id: int, until: float) -> bool:
-        """Wait until a partition has a leader, or until a time. Returns whether it has one. Raises
-        MetadataError if the partition does not exist any more."""
         state, consensus = self._controller.state, self._controller.consensus
         with trio.move_on_at(until):
             while not state.partition(name, partition_id).leader:
-                # The index of the state is lower if the last entries have no operation.
+                # Use the Raft index, since the state's index does not count entries without an operation.
                 await consensus.wait_applied(consensus.applied + 1)
         return bool(state.partition(name, partition_id).leader)
 
-    async def wait(self, stream: Stream, partition_ids: Iterable[int] | None = None) -> None:
-        """Wait until partitions of a stream, or all for None, receive messages or have failed.
+    async def wait(self, stream: Stream, partition_ids: Iterable[int] | None = None) -> list[str]:
+        """Wait until the given partitions (by default, all) receive messages or have failed.
 
-        Also wait until the other servers know the stream, so that the client can ask any of them for it. That
-        takes milliseconds, and has a short time limit.
+        This also waits briefly until the other servers know the stream, so that the client can use any of
+        them. Returns the leaders' warnings for the user; see `Streams.zero_subject_warnings`.
         """
         ids = range(len(stream.partitions)) if partition_ids is None else partition_ids
         elsewhere: dict[str, list[int]] = {}
+        warnings: list[str] = []
+
+        async def ask_leader(broker: str, theirs: list[int]) -> None:
+            warnings.extend(await self._wait_elsewhere(broker, stream, theirs))
+
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._wait_known, stream)
             for partition_id in ids:
@@ -80,37 +78,42 @@ class Readiness:
                 if leader not in ("", self._controller.broker):
                     elsewhere.setdefault(leader, []).append(partition_id)
             for broker, theirs in elsewhere.items():
-                nursery.start_soon(self._wait_elsewhere, broker, stream, theirs)
+                nursery.start_soon(ask_leader, broker, theirs)
             for partition_id in ids:
                 await self._streams.wait_replica_ready(stream.stream_id, partition_id)
+        return [*warnings, *self._streams.zero_subject_warnings([stream])]
 
     async def _wait_known(self, stream: Stream) -> None:
-        with trio.move_on_after(KNOWN_SECONDS):
+        with trio.move_on_after(PROPAGATION_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for broker in self._controller.state.brokers.values():
                     if broker.alive and self._linked(broker.id):
                         nursery.start_soon(self._wait_elsewhere, broker.id, stream, [])
 
-    async def _wait_elsewhere(self, broker: str, stream: Stream, partition_ids: list[int]) -> None:
-        question = internal_pb2.AwaitPartitions(
+    async def _wait_elsewhere(self, broker: str, stream: Stream, partition_ids: list[int]) -> list[str]:
+        request = internal_pb2.AwaitPartitions(
             stream_id=stream.stream_id.bytes,
             partitions=partition_ids,
             applied=self._controller.state.applied_index,
         )
         try:
-            await self._ask(broker, READY, question.SerializeToString())
+            response = await self._ask(broker, READY, request.SerializeToString())
         except NoAnswerError:
             # Publishers notice a missing leader, and there is nothing else to wait for.
             logger.info("%s does not confirm that it knows stream %s", broker, stream.name)
+            return []
+        return [line.decode(errors="replace") for line in response.splitlines()]
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer another broker that waits for partitions of this server. The answer is empty.
+        """Handle another server's request to wait for local partitions, and return warnings, one per line.
 
-        Raises OperationError if the payload is invalid.
+        Earlier releases send an empty response and ignore its content. Raises OperationError for
+        an invalid payload.
         """
         message = decode_message(internal_pb2.AwaitPartitions, payload, "a request for partitions")
         await self._controller.consensus.wait_applied(message.applied)
         stream_id = decode_stream_id(message.stream_id)
         for partition_id in message.partitions:
             await self._streams.wait_replica_ready(stream_id, partition_id)
-        return b""
+        stream = self._controller.state.stream_by_id(stream_id)
+        return "\n".join(self._streams.zero_subject_warnings([stream] if stream else [])).encode()

@@ -4,12 +4,13 @@ NATS gives a message to one member of a queue group, also if the members have di
 that matches two subjects arrives once, and the server compares no subjects. All subscriptions use one
 connection and one sink, so the messages of a publisher keep their order over all subjects.
 
-When one reception replaces another, each message reaches at least one of them. If both are in one queue
-group, exactly one of them gets each message.
+When one set of subscriptions replaces another, each message reaches at least one of them. If both are in the
+same queue group, each message reaches exactly one.
 
 Invariants:
-- A change subscribes first and unsubscribes then. So a message that matches before and after it arrives once.
-- What NATS has sent for a removed subject still reaches the sink.
+- A change of subjects subscribes before it unsubscribes, so a message that matches both the old and the new
+  subjects arrives exactly once.
+- Messages in flight for a removed subject still reach the sink.
 
 Tests: tests/system/server/test_server_subjects.py, tests/system/clustering/test_several_subjects.py.
 """
@@ -27,22 +28,22 @@ from liftbridge.net.nats.connection import NatsConnection
 OnChange = Callable[[Mapping[str, str]], None]
 
 
-class Reception:
+class NatsSubscriptions:
     """The subscriptions of a partition, and the sink that gets their messages.
 
     Arguments:
         spawn: starts a task that ends with the server.
 
     Attributes:
-        active: whether NATS delivers messages.
+        active: whether the subscriptions have started and not yet ended.
     """
 
     __slots__ = (
         "_changed",
         "_connection",
+        "_ended",
         "_leaving",
         "_on_change",
-        "_over",
         "_refused",
         "_sids",
         "_spawn",
@@ -63,19 +64,19 @@ class Reception:
         self._spawn = spawn
         self._subjects: Sequence[str] = ()
         self._sids: dict[str, int] = {}
-        self._leaving: tuple[int, ...] = ()  # of removed subjects, until their messages have arrived
+        self._leaving: tuple[int, ...] = ()  # ids for removed subjects, until their messages have arrived
         self._refused: dict[str, str] = {}
         self._on_change: OnChange | None = None  # None until `begin`
         self._changed: trio.Event | None = None  # set when NATS knows the last change
-        self._over = False
+        self._ended = False
         self.active = False
         self.group = group
         self.sink = sink
 
     def set_subjects(self, subjects: Sequence[str]) -> None:
-        """Receive these subjects from now on, or from `begin` on."""
+        """Change the subscribed subjects. Before `begin`, this only records them."""
         before, self._subjects = self._subjects, subjects
-        if self._on_change is None or self._over or subjects == before:
+        if self._on_change is None or self._ended or subjects == before:
             return
         self._request()
         removed = self._sids.keys() - set(subjects)
@@ -107,9 +108,11 @@ class Reception:
         self._on_change(self._refused)
 
     async def begin(self, on_change: OnChange) -> None:
-        """Subscribe, unless `end` is called meanwhile. `on_change` gets the subjects that NATS refuses, with
-        the reasons, whenever they change."""
-        if self._over:
+        """Subscribe, and wait for NATS to respond.
+
+        `on_change` is called with the refused subjects and their reasons whenever that set changes.
+        """
+        if self._ended:
             return
         self._on_change = on_change
         self._request()
@@ -118,7 +121,7 @@ class Reception:
         except BaseException:
             self.end()
             raise
-        self.active = not self._over
+        self.active = not self._ended
 
     async def wait_changed(self) -> None:
         """Wait until NATS knows the last change of the subjects."""
@@ -126,14 +129,14 @@ class Reception:
             await self._changed.wait()
 
     def detach(self) -> Sequence[int]:
-        """Return the ids of the subscriptions, which continue under another owner."""
+        """Give up ownership of the subscriptions without ending them, and return their ids."""
         sids = [*self._sids.values(), *self._leaving]
         self._sids, self._leaving = {}, ()
-        self._over, self.active = True, False
+        self._ended, self.active = True, False
         return sids
 
     def end(self) -> None:
-        """Unsubscribe at once. Messages on their way get no ack."""
+        """Unsubscribe immediately. Messages in flight are dropped without an ack."""
         for sid in self.detach():
             self._connection.unsubscribe(sid)
 

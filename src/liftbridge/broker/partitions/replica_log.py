@@ -1,8 +1,8 @@
 """The log of a replica: its offsets, its high watermark, and its syncs.
 
-The task of the replica (`lifecycle.py`) opens and closes the log. Its role (`role.py`) says who appends: the
-leader messages of NATS, a follower the batches of the leader. The flusher and the replicator call this object
-back, which passes the calls on to the role.
+The task of the replica (`lifecycle.py`) opens and closes the log. The current role (`role.py`) determines
+what is appended: messages from NATS on a leader, and the leader's batches on a follower. Callbacks from the
+flusher and the replicator arrive here and are forwarded to the role.
 
 Invariant: `high_watermark` < `log.next_offset`. Under the sync policy `always`, also `high_watermark` <
 `log.synced_offset`.
@@ -25,14 +25,14 @@ import trio
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
 from liftbridge.broker.partition_health import Cause, Problem, log_problem
-from liftbridge.broker.partitions.answering_streams import AnsweringStreams
+from liftbridge.broker.partitions.answering_streams import NatsAckStreamIndex
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
-from liftbridge.broker.partitions.direct_paths import DirectPaths
-from liftbridge.broker.partitions.ingest import Ingest
+from liftbridge.broker.partitions.direct_paths import DirectPathRegistry
+from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.plain_subjects import plain_route, private_prefix
-from liftbridge.broker.partitions.problems import Problems
-from liftbridge.broker.partitions.reception import Reception
-from liftbridge.broker.partitions.role import Role
+from liftbridge.broker.partitions.problems import PartitionProblems
+from liftbridge.broker.partitions.reception import NatsSubscriptions
+from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.held_messages import HeldMessages
 from liftbridge.broker.replication.repairer import Repairer
@@ -45,36 +45,38 @@ from liftbridge.native._wire import AckRouter, Counts, PartitionSink, ReplicaPro
 from liftbridge.net.nats.connection import NatsConnection
 
 
-class Services(NamedTuple):
-    """What all partitions of a server use.
+class ReplicaDependencies(NamedTuple):
+    """The server-wide components that every replica uses.
 
     Attributes:
         ingest: the connection that delivers messages.
         acks: the connection that sends acks.
-        router: takes the acks for gRPC calls of this server.
-        paths: let these calls store messages directly.
+        router: receives the acks for this server's own gRPC calls.
+        paths: lets those calls store messages without a round trip through NATS.
         spawn: starts a task that may outlive the partition.
-        writable_subjects: on these, a read-only partition leaves the answer to another stream.
-        answering: a partition also leaves it to the stream that a publisher expects.
+        writable_subjects: subjects on which a read-only partition stays silent, so that another stream acks.
+        answering: determines whether the stream that a publisher expects will ack instead of this one.
         clock: returns ns since the epoch.
     """
 
-    ingest: Ingest
+    ingest: IngestConnection
     acks: NatsConnection
-    router: AckRouter | None
-    paths: DirectPaths
+    router: AckRouter
+    paths: DirectPathRegistry
     flusher: Flusher
     spawn: Callable[[Callable[[], Awaitable[None]]], None]
     replicator: Replicator
     repairer: Repairer
     held_messages: HeldMessages
     writable_subjects: WritableSubjects
-    answering: AnsweringStreams
+    answering: NatsAckStreamIndex
     clock: Callable[[], int] = time.time_ns
 
 
 class ReplicaLog(ReplicaProgress):
-    """The log of one replica. What each batch updates is in the base class (`native/wire/progress.pxi`).
+    """The log and the current role of one replica.
+
+    The state that changes with every batch is in the base class (`native/wire/progress.pxi`).
 
     Arguments:
         take_offline: is called when the log is unusable.
@@ -84,21 +86,20 @@ class ReplicaLog(ReplicaProgress):
         stream, model, settings: the current metadata. The partition replaces them.
         space: no messages are stored while it reports low disk space. None for no such limit.
         repaired: waits until a damaged offset is repaired, as `Partition.repaired` does.
-        role: what the replica does. `Partition` replaces it.
-        active_at: the last start or message, in seconds of the monotonic clock.
+        role: the current role, which only `Partition` replaces.
+        active_at: the monotonic time of the last message or of the start of the leadership, in seconds.
         received: when messages were stored here as the leader.
-        sent: what the subscribers of this replica got.
-        stored: what was stored here as the leader.
+        sent: the traffic delivered to subscribers of this replica.
+        stored: the traffic stored here as the leader.
         log_version: identifies the content of the log for `frame_cache.py`. It is replaced when existing
             messages are removed or changed.
         sync_times, commit_times: when offsets were synced here, and committed here as the leader.
-        erasures_before: so many erasures were complete on all replicas when this log was empty.
+        erasures_before: how many erasures were complete on all replicas when this log was last empty.
         on_segment_full: called when an append begins a new segment. The cleaner sets it.
         outdated: whether the log may have erased messages that the metadata does not name (`eraser.py`).
     """
 
-    # A server may have thousands of partitions, and Python shares the attribute names of at most 30
-    # attributes between objects.
+    # Slots save memory with thousands of partitions: Python shares dict keys only up to 30 attributes.
     __slots__ = (
         "_last_bounds",
         "_log",
@@ -118,18 +119,18 @@ class ReplicaLog(ReplicaProgress):
     stream: Stream
     model: PartitionModel
     settings: PartitionSettings
-    role: Role
+    role: ReplicaRole
     waiters: CommitWaiters
 
     def __init__(
         self,
         take_offline: Callable[[Problem], None],
-        problems: Problems,
+        problems: PartitionProblems,
         stream: Stream,
         model: PartitionModel,
         directory: Path,
         settings: PartitionSettings,
-        services: Services,
+        services: ReplicaDependencies,
         *,
         space: DiskSpace | None,
         counts: Counts,
@@ -147,7 +148,7 @@ class ReplicaLog(ReplicaProgress):
         self.space = space
         self.counts = counts
         self.repaired = repaired
-        self.role = Role()
+        self.role = ReplicaRole()
         self.log_version = object()
         self.erasures_before = 0
         self.outdated = False
@@ -167,7 +168,6 @@ class ReplicaLog(ReplicaProgress):
 
     @property
     def is_open(self) -> bool:
-        """Whether there is an open log."""
         return self._log is not None
 
     @property
@@ -255,7 +255,7 @@ class ReplicaLog(ReplicaProgress):
                 self.erasures_before = erasures.forgotten
 
     def apply_settings(self, settings: PartitionSettings) -> None:
-        """Go on with changed settings of the stream."""
+        """Apply changed stream settings."""
         self.settings = settings
         if self._log is not None:
             self._log.configure(settings.log)
@@ -265,7 +265,7 @@ class ReplicaLog(ReplicaProgress):
         if self._log is None:
             return
         await self._flushed(self._log)
-        with suppress(OSError, LogError):  # the failure is known
+        with suppress(OSError, LogError):  # the failure has already been reported
             await trio.to_thread.run_sync(self._log.close)
         await idle()
         self._last_bounds = self.bounds
@@ -277,13 +277,15 @@ class ReplicaLog(ReplicaProgress):
             await trio.to_thread.run_sync(self._log.close)
 
     def continue_after(self, before: ReplicaLog) -> None:
-        """Remember what is known from an earlier object for the same log."""
+        """Carry over the offsets and message times from the previous object for the same log."""
         self.received = before.received
         self._last_bounds = before.bounds
 
     def keep_committed(self, before: ReplicaLog) -> None:
-        """Continue with the high watermark of a closed object for the same log. A leader that forgot it would
-        take a replica that has lost committed messages for a complete one."""
+        """Carry over the high watermark from the closed previous object for the same log.
+
+        Without it, a leader could mistake a replica that has lost committed messages for a complete one.
+        """
         self.high_watermark = max(self.high_watermark, before.high_watermark)
 
     def release(self) -> None:
@@ -292,11 +294,11 @@ class ReplicaLog(ReplicaProgress):
         self._log = None
 
     def messages_changed(self) -> None:
-        """Existing messages were removed or replaced, so cached frames are outdated."""
+        """Invalidate cached frames, after existing messages were removed or replaced."""
         self.log_version = object()
 
     def truncated(self) -> None:
-        """The end of the log was removed, and other messages will get its offsets."""
+        """Invalidate cached frames and timings, after a truncation has freed offsets for reuse."""
         self.messages_changed()
         for times in (self.sync_times, self.commit_times):
             times.continue_at(self.log.next_offset)
@@ -307,8 +309,10 @@ class ReplicaLog(ReplicaProgress):
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
 
     def skip_purged(self) -> None:
-        """Give new messages offsets behind those that were purged or erased. The log may end before, if it
-        has lost messages. Raises OSError, LogError."""
+        """Advance the log past all purged and erased offsets, so that they are not reused.
+
+        This matters only if the log has lost messages. Raises OSError and LogError.
+        """
         log, end = self.log, max(self.model.purged, self.model.erasures.end)
         if log.next_offset < end:
             log.writer.append_gap(end)
@@ -327,7 +331,7 @@ class ReplicaLog(ReplicaProgress):
         """Return a sink that calls `on_messages` of its owner."""
         log, settings, services = self._log, self.settings, self.services
         if log is not None:
-            log.known.truncate(log.next_offset)  # an earlier sink may have noted what was never appended
+            log.known.truncate(log.next_offset)  # forget ids of messages that were never appended
             log.known.purge(self.model.purged)
         return PartitionSink(
             owner,
@@ -350,17 +354,17 @@ class ReplicaLog(ReplicaProgress):
 
     @property
     def json_name(self) -> bytes:
-        """The name of the stream for acks in the form of JetStream; empty if it has none."""
+        """The JSON-encoded stream name for JetStream-style acks, or b"" if `nats-acks` is off."""
         return json.dumps(self.stream.name).encode() if self.settings.nats_acks else b""
 
-    def reception(self, sink: PartitionSink, group: str) -> Reception:
-        """Return the subscriptions to the subjects of the partition, which have not begun."""
-        reception = Reception(self.services.ingest.connection, self.services.spawn, group, sink)
+    def reception(self, sink: PartitionSink, group: str) -> NatsSubscriptions:
+        """Create the NATS subscriptions for the partition's subjects, without starting them."""
+        reception = NatsSubscriptions(self.services.ingest.connection, self.services.spawn, group, sink)
         self.adjust(reception)
         return reception
 
-    def adjust(self, reception: Reception) -> None:
-        """Let subscriptions follow the current subjects of the stream."""
+    def adjust(self, reception: NatsSubscriptions) -> None:
+        """Update subscriptions and their sink to the stream's current subjects and settings."""
         sink, subjects = reception.sink, self.stream.partition_subjects(self.model.id)
         sink.json_name = self.json_name
         if sink.json_name:
@@ -369,12 +373,13 @@ class ReplicaLog(ReplicaProgress):
             prefix = private_prefix(route, self.model.id)
             sink.receive_privately(prefix, route.mark)
             subjects += (f"{prefix.decode()}>",)
-        if self.settings.excluded_subjects:  # it stays, for messages of a removed subject on their way
+        if self.settings.excluded_subjects:  # never cleared: messages of a removed subject may be in flight
             sink.skip_subjects(self.settings.excluded_subjects.encode())
         reception.set_subjects(subjects)
 
     def send_refusals(self, sink: PartitionSink) -> None:
-        """Send the negative acks of a sink, unless another stream stores what this partition refuses."""
+        """Send a sink's negative acks, unless this partition is read-only and another stream
+        stores the messages."""
         refusals = sink.refusals()
         if refusals and not (
             self.model.readonly
@@ -397,7 +402,8 @@ class ReplicaLog(ReplicaProgress):
         self.take_offline(log_problem(reason, error, Cause.WRITE_FAILED))
 
     async def _flushed(self, log: Log) -> None:
-        """Wait until the flusher has served all requests for a log. It calls back no more for it then."""
+        """Wait until the flusher has completed all requests for a log, after which it makes no
+        more callbacks."""
         served = trio.Event()
 
         def serve(_: object) -> None:

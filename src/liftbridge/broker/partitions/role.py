@@ -5,16 +5,14 @@
 | `LeaderRole` (`leading.py`) | the NATS subscription, the batch and the acks that wait, and the followers |
 | `FollowerRole` (`following.py`) | the fetches from the leader |
 | `OfflineRole` (`offline.py`) | the problem of the log, and the subscription that refuses messages |
-| `Role` itself | nothing but refusals: the log is being opened or closed, or the next role is about to begin
-|
+| `ReplicaRole` itself | at most a subscription that rejects messages, until the next role begins |
 
-A replica stores messages while its role is `LeaderRole`, and only then. `Partition.leading` returns that
-role, or None. In a paused partition with several replicas, it has no NATS subscription, and so gets no
-messages.
+A replica stores messages only while its role is `LeaderRole`, which `Partition.leading` returns. The leader
+of a paused partition with several replicas has no NATS subscription, and so receives no messages.
 
 Invariants:
-- A partition has one role at a time, and only `Partition.transition` replaces it. What the last one owned
-  ends with it, and its tasks are cancelled.
+- A partition has one role at a time, and only `Partition.transition` replaces it. The previous role's
+  resources are released, and its tasks are cancelled.
 - A role that has ended stores nothing. The next one uses the log after these tasks have ended.
 """
 
@@ -25,29 +23,29 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from liftbridge.broker.partitions.reception import Reception
+from liftbridge.broker.partitions.reception import NatsSubscriptions
 from liftbridge.broker.time_slices import BurstLogger
 
 role_changes = BurstLogger(logging.getLogger("liftbridge.partition"))
 
 
-class Role:
-    """A replica between two roles. It stores nothing.
+class ReplicaRole:
+    """The base class of replica roles, and the role of a replica that is opening, closing or between roles.
 
     Attributes:
-        refusals: a subscription whose messages are refused, until another one replaces it. Otherwise
-            publishers would wait for acks in vain.
-        nursery: in which the task of the replica runs a leader or follower. None once that is cancelled.
+        refusals: NATS subscriptions whose messages get negative acks until another role subscribes, so that
+            publishers do not have to wait for a timeout.
+        nursery: the nursery for the tasks of a leader or follower. None once it has been cancelled.
     """
 
     __slots__ = ("nursery", "refusals")
 
-    def __init__(self, refusals: Reception | None = None) -> None:
+    def __init__(self, refusals: NatsSubscriptions | None = None) -> None:
         self.refusals = refusals
         self.nursery: trio.Nursery | None = None
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Start a task that is cancelled with the role, unless that has happened already."""
+        """Start a task that is cancelled when the role ends. Do nothing if the role is already cancelled."""
         if self.nursery is not None:
             self.nursery.start_soon(task)
 
@@ -57,13 +55,13 @@ class Role:
             self.nursery.cancel_scope.cancel()
             self.nursery = None
 
-    def take_refusals(self) -> Reception | None:
-        """Return the subscription that refuses messages, for the next role."""
+    def take_refusals(self) -> NatsSubscriptions | None:
+        """Give up the subscriptions that reject messages, so that the next role can take them over."""
         refusals, self.refusals = self.refusals, None
         return refusals
 
     def end(self) -> None:
-        """End everything that the role owns, at once."""
+        """Cancel the role's tasks and release its resources immediately."""
         self.cancel()
         if self.refusals is not None:
             self.refusals.end()
@@ -77,13 +75,13 @@ class Role:
         return False
 
     def synced(self, offset: int) -> None:
-        """Everything below `offset` is on disk."""
+        """Handle a completed sync of all offsets below `offset`."""
 
     def written(self) -> None:
-        """Batches of the leader were appended."""
+        """Handle newly appended batches from the leader."""
 
     def advanced(self) -> None:
-        """Replication has made progress."""
+        """Handle progress of replication, which may advance the high watermark."""
 
     def shrink_buffers(self) -> None:
         """Release the memory of buffers that were not used since the last call."""

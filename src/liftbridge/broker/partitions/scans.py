@@ -1,15 +1,15 @@
 """The state of a subscription with a filter: its reads, and the reports of its position.
 
-A subscription without a filter is slowed down by its client. One with a filter may read for minutes and send
-nothing. So its reads are short, and all such subscriptions take turns: one pass of the event loop has one
-read, however many there are. A filter with many comparisons reads in a worker thread instead.
+An unfiltered subscription is paced by its client, but a filtered one may read for minutes without sending
+anything. Its reads are therefore short, and all filtered subscriptions together make only one read per event
+loop iteration. A filter with many comparisons reads in a worker thread instead.
 
-The position also moves over messages that are left out. A client that sets `reportSkipped` gets it in a
-report: an empty message, and a message with `skipped`, `offset` and `timestamp`.
+The position also advances over messages that the filter skips. A client that sets `reportSkipped` gets it in
+a report: an empty message, and a message with `skipped`, `offset` and `timestamp`.
 
 Invariants:
 - A report follows all messages up to its offset.
-- What is left out is reported after `REPORT_SECONDS` or `REPORT_OFFSETS`, before a gap, and before the end.
+- Skipped messages are reported after `REPORT_SECONDS` or `REPORT_OFFSETS`, before a gap, and before the end.
 
 Tests: tests/system/server/test_server_filters.py.
 """
@@ -36,21 +36,23 @@ REPORT_SECONDS = 1.0
 REPORT_OFFSETS = 65_536
 # With more comparisons for each message, one large batch could hold the event loop for many milliseconds.
 _MAX_LOOP_COMPARISONS = 16
-# A read of so few offsets needs no turn, so subscribers at the end of a log do not wait for each other.
+# Reads of at most this many offsets bypass the shared lock, so subscribers at the end of a log do not wait
+# for each other.
 _FEW_OFFSETS = 64
 _DISK_THREADS = 8  # scans leave the other worker threads to the rest of the server
 
-_Turns = tuple[trio.Lock, trio.CapacityLimiter, trio.CapacityLimiter]
-_turns: trio.lowlevel.RunVar[_Turns] = trio.lowlevel.RunVar("turns of scans")
+_SharedLimits = tuple[trio.Lock, trio.CapacityLimiter, trio.CapacityLimiter]
+_limits: trio.lowlevel.RunVar[_SharedLimits] = trio.lowlevel.RunVar("turns of scans")
 
 
-def _shared_turns() -> _Turns:
-    """Return what all scans share: the event loop, a thread for slow filters, and threads for the disk."""
+def _shared_limits() -> _SharedLimits:
+    """Return the limits that all scans share: an event loop lock, a thread for slow filters, and
+    disk threads."""
     try:
-        return _turns.get()
+        return _limits.get()
     except LookupError:
-        _turns.set((trio.Lock(), trio.CapacityLimiter(1), trio.CapacityLimiter(_DISK_THREADS)))
-        return _turns.get()
+        _limits.set((trio.Lock(), trio.CapacityLimiter(1), trio.CapacityLimiter(_DISK_THREADS)))
+        return _limits.get()
 
 
 def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: int) -> Scan | None:
@@ -66,24 +68,25 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
     partition = request.partition if partitions > 1 else None
     scan = Scan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
     if request.newestOnly:
-        # The answer must be the same before and after compaction: an older value must not come back.
+        # The result must not depend on whether compaction has run: a deleted key must not return an older
+        # value.
         by_key = options.compact and bool(wanted.keys) and b"" not in wanted.keys
         scan.only.keep_newest(expired_deletes=by_key, tombstone_deletes=by_key and options.tombstones)
     return scan
 
 
 class Scan:
-    """One subscription with a filter.
+    """The read state of one subscription that has a filter.
 
     Attributes:
         only: the filter for reads of the log.
-        search: reads the log with it.
+        search: reads the log with that filter.
         slow: whether its reads must not run in the event loop.
         newest_only: whether it ends at the first message that passes.
     """
 
     CONFIRMATION = ((CONFIRMED, "1"),)
-    """The metadata of the response."""
+    """The response metadata that confirms to the client that the filter is applied."""
 
     def __init__(
         self, wanted: Filter, partition: int | None = None, *, reports: bool, newest_only: bool = False
@@ -98,22 +101,22 @@ class Scan:
         self._reported = trio.current_time()
 
     async def read(self, read: Callable[..., Read], offsets: int) -> Read:
-        """Run a read of the log when its turn has come. It covers `offsets` at most. Raises its errors."""
-        turn, thread, disk = _shared_turns()
-        self.only.reset()  # the log may return without using it
+        """Run a log read of at most `offsets` offsets, sharing the event loop fairly with other scans."""
+        lock, thread, disk = _shared_limits()
+        self.only.reset()  # a read may return without using the filter, leaving stale counts
         if self.slow:
             return await trio.to_thread.run_sync(read, limiter=thread)
         try:
             if offsets <= _FEW_OFFSETS:
                 await trio.lowlevel.checkpoint()
                 return read(nowait=True)
-            async with turn:
+            async with lock:
                 return read(nowait=True)
         except BlockingIOError:
             return await trio.to_thread.run_sync(read, limiter=disk)
 
     def note(self, offset: int, following: int, size: int, sent: TrafficMeter) -> None:
-        """Count the last read. It began at `offset`, continues at `following`, and has `size` bytes."""
+        """Account for a read of `size` bytes that started at `offset` and continues at `following`."""
         if size:
             sent.add(self.only.passed, size, time.monotonic())
         if self._reports and following != offset:
@@ -129,7 +132,7 @@ class Scan:
         return self._reported if self._skipped >= REPORT_OFFSETS else self._reported + REPORT_SECONDS
 
     def report(self) -> bytes:
-        """Return the frames of a report, or none if nothing was left out since the last one."""
+        """Return the frames of a position report, or b"" if nothing was skipped since the last one."""
         if not self._skipped:
             return b""
         report = api_pb2.Message(offset=self._offset, timestamp=self._timestamp, skipped=self._skipped)

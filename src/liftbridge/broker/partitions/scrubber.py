@@ -27,8 +27,8 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import CleaningStoppedError, CorruptBatchError, LogError, Throttle
 from liftbridge.log.segments import SealedSegment
 
-# The server looks for segments that are due so many times per interval, at most every second.
-LOOKS = 100
+# How many times per scrub interval to check for segments that are due, but at most once per second.
+POLLS_PER_INTERVAL = 100
 _CHECKED = (State.LEADING, State.FOLLOWING)
 
 logger = logging.getLogger("liftbridge.partition")
@@ -42,8 +42,8 @@ class ScrubProgress:
     checked: int = 0
 
 
-class Scrubber:
-    """Checks the partitions while `run` runs.
+class LogScrubber:
+    """A task (`run`) that periodically verifies the stored segments of all partitions on a server.
 
     Arguments:
         partitions: all partitions of this server.
@@ -73,7 +73,7 @@ class Scrubber:
         self._throttle = throttle
         self._interval = interval
         self._clock = clock
-        # Segments without an index file, which could keep the time.
+        # The check times are also kept in memory, for segments that have no index file to store them in.
         self._checked: WeakKeyDictionary[SealedSegment, float] = WeakKeyDictionary()
         self._progress: dict[Partition, ScrubProgress] = {}
         self._differences: dict[Partition, dict[int, list[Difference]]] = {}
@@ -104,7 +104,7 @@ class Scrubber:
                     if partition.state in _CHECKED and partition.data.log.segments.sealed:
                         await self._check(partition)
                 self._forget_closed()
-                await trio.sleep(max(1.0, self._interval / LOOKS))
+                await trio.sleep(max(1.0, self._interval / POLLS_PER_INTERVAL))
         finally:
             self._throttle.stop()
 
@@ -165,6 +165,6 @@ class Scrubber:
         partition.differences_changed(texts)
 
     def _spend(self, size: int) -> None:
-        """Account for bytes that were read; blocks."""
+        """Count bytes that were read, and block the worker thread as the rate limit requires."""
         self.checked_bytes += size
         self._throttle.take(size)

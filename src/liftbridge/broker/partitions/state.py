@@ -9,8 +9,8 @@
 What the replica does in a state is its role (`role.py`). A leader that was paused keeps its role until the
 log is closed, because messages that were published earlier may still arrive.
 
-`TRANSITIONS` has every possible transition. Any other event is a defect of the server, and `after` raises
-`ImpossibleTransitionError`.
+`TRANSITIONS` has every possible transition. Any other event is a bug in the server, and `after`
+raises `ImpossibleTransitionError`.
 
 Metrics and clients show the values of the states, so they must not change.
 """
@@ -34,8 +34,8 @@ class State(enum.Enum):
     CLOSED = "closed"
 
 
-class Event(enum.Enum):
-    """The events that change the state."""
+class ReplicaEvent(enum.Enum):
+    """An event that changes the state of a replica."""
 
     BEGINS = "it is about to lead"
     LEADS = "it leads"
@@ -51,45 +51,45 @@ class Event(enum.Enum):
 
 
 _ENDS = {
-    Event.PAUSED: State.PAUSED,
-    Event.DELETED: State.DELETED,
-    Event.MOVED: State.MOVED,
-    Event.CLOSED: State.CLOSED,
+    ReplicaEvent.PAUSED: State.PAUSED,
+    ReplicaEvent.DELETED: State.DELETED,
+    ReplicaEvent.MOVED: State.MOVED,
+    ReplicaEvent.CLOSED: State.CLOSED,
 }
 
-TRANSITIONS: Mapping[State, Mapping[Event, State]] = {
+TRANSITIONS: Mapping[State, Mapping[ReplicaEvent, State]] = {
     State.OPENING: {
-        Event.BEGINS: State.OPENING,
-        Event.DEPOSED: State.OPENING,
-        Event.LEADS: State.LEADING,
-        Event.FOLLOWS: State.FOLLOWING,
-        Event.FAILED: State.OFFLINE,
+        ReplicaEvent.BEGINS: State.OPENING,
+        ReplicaEvent.DEPOSED: State.OPENING,
+        ReplicaEvent.LEADS: State.LEADING,
+        ReplicaEvent.FOLLOWS: State.FOLLOWING,
+        ReplicaEvent.FAILED: State.OFFLINE,
         **_ENDS,
     },
-    State.LEADING: {Event.DEPOSED: State.FOLLOWING, Event.FAILED: State.OFFLINE, **_ENDS},
+    State.LEADING: {ReplicaEvent.DEPOSED: State.FOLLOWING, ReplicaEvent.FAILED: State.OFFLINE, **_ENDS},
     State.FOLLOWING: {
-        Event.FOLLOWS: State.FOLLOWING,
-        Event.ELECTED: State.OPENING,
-        Event.FAILED: State.OFFLINE,
+        ReplicaEvent.FOLLOWS: State.FOLLOWING,
+        ReplicaEvent.ELECTED: State.OPENING,
+        ReplicaEvent.FAILED: State.OFFLINE,
         **_ENDS,
     },
-    State.OFFLINE: {Event.REOPENED: State.OPENING, Event.FAILED: State.OFFLINE, **_ENDS},
-    # Closing the log keeps the reason visible.
+    State.OFFLINE: {ReplicaEvent.REOPENED: State.OPENING, ReplicaEvent.FAILED: State.OFFLINE, **_ENDS},
+    # The final states survive the CLOSED event, so that the reason for closing stays visible.
     State.PAUSED: {
-        Event.BEGINS: State.PAUSED,
-        Event.LEADS: State.PAUSED,
-        Event.FOLLOWS: State.PAUSED,
-        Event.ELECTED: State.PAUSED,
-        Event.DEPOSED: State.PAUSED,
-        Event.FAILED: State.PAUSED,
-        Event.CLOSED: State.PAUSED,
-        Event.DELETED: State.DELETED,
-        Event.MOVED: State.MOVED,
+        ReplicaEvent.BEGINS: State.PAUSED,
+        ReplicaEvent.LEADS: State.PAUSED,
+        ReplicaEvent.FOLLOWS: State.PAUSED,
+        ReplicaEvent.ELECTED: State.PAUSED,
+        ReplicaEvent.DEPOSED: State.PAUSED,
+        ReplicaEvent.FAILED: State.PAUSED,
+        ReplicaEvent.CLOSED: State.PAUSED,
+        ReplicaEvent.DELETED: State.DELETED,
+        ReplicaEvent.MOVED: State.MOVED,
     },
-    State.MOVED: {Event.CLOSED: State.MOVED, Event.DELETED: State.DELETED},
-    State.DELETED: {Event.CLOSED: State.DELETED},
+    State.MOVED: {ReplicaEvent.CLOSED: State.MOVED, ReplicaEvent.DELETED: State.DELETED},
+    State.DELETED: {ReplicaEvent.CLOSED: State.DELETED},
     # The metadata may change while the server stops.
-    State.CLOSED: {Event.DELETED: State.DELETED, Event.MOVED: State.MOVED},
+    State.CLOSED: {ReplicaEvent.DELETED: State.DELETED, ReplicaEvent.MOVED: State.MOVED},
 }
 
 
@@ -98,10 +98,11 @@ ENDED = frozenset(_ENDS.values())
 
 
 class ImpossibleTransitionError(Exception):
-    """An event is not possible in the current state. That is a defect of the server."""
+    """A replica received an event that is invalid in its current state, which indicates a bug in
+    the server."""
 
 
-def after(state: State, event: Event) -> State:
+def after(state: State, event: ReplicaEvent) -> State:
     """Return the state after an event. Raises ImpossibleTransitionError."""
     following = TRANSITIONS[state].get(event)
     if following is None:

@@ -1,16 +1,17 @@
-"""Starts and stops the replicas of this server, as the metadata demands.
+"""Starts and stops the replicas of this server according to the cluster metadata.
 
 The controller calls this module for every committed operation. Each open replica has a task (`lifecycle.py`),
 and routes tell publishers which partitions take messages. At the start, all partitions in the metadata are
 opened. Later, files without a partition are deleted if no data can be lost, and reported otherwise
 (`replica_files.py`).
 
-Nothing leads here until this run of the server is registered in the metadata. An earlier leadership does not
-show what the disk has kept.
+No replica leads until this server process has registered in the metadata, because a leadership from before
+the restart does not prove that the disk still has the data.
 
-A pause ends a `Partition` object, and a resume creates a new one. So both can be requested faster than logs
-open and close: the new object opens when the old one is closed. Between them, paused partitions with several
-replicas are open to replicate, and others while a backup or a mirror reads them (`_adjust_paused`).
+A pause ends a `Partition` object, and a resume creates a new one. So both can be requested faster
+than logs open and close: the new object opens when the old one is closed. While a partition is
+paused, its log is still kept open if it has several replicas, has erasures, or is being read by a
+backup or a mirror (`_adjust_paused`).
 
 A stream with thousands of partitions is created in slices (`time_slices.py`). `wait_created` waits for
 the last one.
@@ -30,6 +31,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import resource
+import shlex
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
@@ -41,22 +43,21 @@ import trio
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
-from liftbridge.broker.datadir.free_space import DiskSpace
+from liftbridge.broker.connections.part import Connections
+from liftbridge.broker.datadir.part import Storage
 from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
-from liftbridge.broker.partitions.answering_streams import AnsweringStreams
-from liftbridge.broker.partitions.auto_pause import AutoPause
-from liftbridge.broker.partitions.cleaner import Cleaner
-from liftbridge.broker.partitions.direct_paths import DirectPaths
-from liftbridge.broker.partitions.eraser import Eraser
-from liftbridge.broker.partitions.ingest import Ingest
+from liftbridge.broker.partitions.answering_streams import NatsAckStreamIndex
+from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
+from liftbridge.broker.partitions.cleaner import LogCleaner
+from liftbridge.broker.partitions.eraser import LogEraser
+from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.partition import LOST, Partition, State
 from liftbridge.broker.partitions.plain_subjects import plain_route
-from liftbridge.broker.partitions.replica_log import Services
+from liftbridge.broker.partitions.publisher import Publisher
+from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
-from liftbridge.broker.replication.held_messages import HeldMessages
-from liftbridge.broker.replication.repairer import Repairer
-from liftbridge.broker.replication.replicator import Replicator
+from liftbridge.broker.replication.part import Replication
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBroker
 from liftbridge.core.metadata.comparison import Position
@@ -67,23 +68,22 @@ from liftbridge.core.metadata.operations import DeleteStream, Operation
 from liftbridge.core.metadata.replicas import Changed
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
-from liftbridge.log import Flusher
 from liftbridge.log.open_files import open_files
-from liftbridge.native._wire import AckRouter, Counts, RouteTable, StreamRoute
-from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.native._wire import Counts, StreamRoute
+from liftbridge.net.nats.connection import NatsUnavailableError
 
 # The share of open files that logs may use. The rest is for connections and for reads of old segments.
 SHARE_OF_FILES = 0.5
-MOST_AWAKE_LOGS = 32768
-# How often the server looks for open logs that can be closed after a sync.
-REST_SECONDS = 1.0
+MAX_OPEN_LOGS = 32768
+# How often to check whether logs must be synced so that their files can be closed.
+OPEN_FILES_POLL_INTERVAL = 1.0
 # How long a pause waits for messages that are on their way to the partition.
-DRAIN_SECONDS = 10.0
+DRAIN_TIMEOUT = 10.0
 # How long publishers are blocked if the new leader of a partition does not respond.
-BLOCKED_SECONDS = 5.0
+BLOCK_TIMEOUT = 5.0
 # How long publishers wait for a partition that has just lost its leader. Then they get an error at once.
 # Clients wait longer for an ack.
-LEADERLESS_SECONDS = 2.5
+LEADERLESS_TIMEOUT = 2.5
 
 HAS_MOVED = "%s/%d has moved to other servers"
 
@@ -93,12 +93,13 @@ class _LocalStream:
     """The partitions of one stream that have replicas here, by id.
 
     Attributes:
-        in_use: the directories that a task uses, each with the events of the tasks that wait for it.
-        running: the objects whose tasks use them. After a resume, that can still be the paused one.
-        created: the partitions with lower ids were created.
-        complete: set when all were.
-        resume_all: a publish to any partition resumes those that are paused, so publishers have to ask.
-        subjects: those of partition 0 when the route was made.
+        in_use: the replica directories that a task is using, each with the events of the tasks queued for it.
+        running: the replicas whose tasks use those directories. After a resume, this may still be
+            the paused object.
+        created: the number of partitions that have been set up so far, in order of id.
+        complete: set when all partitions have been set up.
+        resume_all: whether a publish to any partition resumes all paused ones.
+        subjects: the subjects of partition 0 when the route was created.
     """
 
     name: bytes
@@ -116,14 +117,18 @@ class _LocalStream:
         return not self.deleted and self.partitions.get(partition.model.id) is partition
 
     def reserve(self, partition_id: int) -> Awaitable[None]:
-        """Queue for the directory of a replica now. Await the result before using it, and `release` it then.
-        The wait cannot be cancelled, because the tasks before it are cancelled too."""
+        """Join the queue for a replica's directory. Await the result before using it, and call
+        `release` afterwards.
+
+        The wait is shielded from cancellation. It still ends, because the tasks ahead of it are
+        cancelled too.
+        """
         if partition_id not in self.in_use:
             self.in_use[partition_id] = ()
             return _wait_shielded(None)
-        turn = trio.Event()
-        self.in_use[partition_id] += (turn,)
-        return _wait_shielded(turn)
+        reservation = trio.Event()
+        self.in_use[partition_id] += (reservation,)
+        return _wait_shielded(reservation)
 
     def release(self, partition_id: int) -> None:
         """Pass a directory on to the next task."""
@@ -145,23 +150,20 @@ async def _wait_shielded(event: trio.Event | None) -> None:
 
 
 @dataclass
-class _Blocked:
-    """Publishers to a partition are blocked until `over` is set, or until the time `until`."""
+class _PublisherBlock:
+    """A block on publishing to one partition, which lasts until `over` is set or the deadline
+    `until` passes."""
 
     until: float
     over: trio.Event = field(default_factory=trio.Event)
 
 
 class Streams:
-    """All partitions of this server.
+    """The manager of all partition replicas on this server.
 
     Arguments:
         broker: the id of this server.
-        registered: whether this run of the server is registered in the metadata.
-        routes: the subjects of streams, for publishers.
-        paths: lets publishers store messages directly.
-        autopause: pauses idle partitions.
-        published: waits until NATS has everything that clients have published through this server.
+        registered: returns whether this server process has registered in the metadata.
 
     Attributes:
         counts: counters for the messages of all partitions, including those that were removed.
@@ -175,64 +177,56 @@ class Streams:
         *,
         broker: str,
         registered: Callable[[], bool],
-        ingest: Ingest,
-        acks: NatsConnection,
-        router: AckRouter | None = None,
-        flusher: Flusher,
-        cleaner: Cleaner,
-        eraser: Eraser,
-        space: DiskSpace,
-        routes: RouteTable,
-        paths: DirectPaths,
-        power_lost: bool,
-        autopause: AutoPause,
-        replicator: Replicator,
-        repairer: Repairer,
-        held_messages: HeldMessages,
-        published: Callable[[], Awaitable[None]],
+        connections: Connections,
+        storage: Storage,
+        replication: Replication,
+        publisher: Publisher,
+        cleaner: LogCleaner,
+        eraser: LogEraser,
+        autopause: IdlePartitionPauser,
     ) -> None:
         self._config = config
-        self._unproven: Partition | None = None  # the first one, when it was last looked for
+        self._unproven: Partition | None = None  # cached result of the last search in `proven`
         self._files = ReplicaFiles(data_dir / "streams", broker)
         self._state = state
         self._broker = broker
         self._registered = registered
-        self._ingest = ingest
+        self._ingest = ingest = IngestConnection(connections.streams, connections.acks)
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
         self._eraser = eraser
-        self._space = space
-        self.answering = AnsweringStreams(state, config)
-        self._services = Services(
+        self._space = storage.space
+        self.answering = NatsAckStreamIndex(state, config)
+        self._services = ReplicaDependencies(
             ingest,
-            acks,
-            router,
-            paths,
-            flusher,
+            connections.acks,
+            publisher.router,
+            publisher.paths,
+            storage.flusher,
             self._spawn,
-            replicator,
-            repairer,
-            held_messages,
+            replication.replicator,
+            replication.repairer,
+            replication.held_messages,
             WritableSubjects(state),
             self.answering,
         )
         self._on_replica_changed = self.mark_route  # one bound method for all replicas
-        self._paths = paths
-        self._published = published
+        self._paths = publisher.paths
+        self._published = publisher.published
         self._lifecycle = ReplicaLifecycle(
-            config, self._services, cleaner, eraser, autopause, power_lost=power_lost
+            config, self._services, cleaner, eraser, autopause, power_lost=storage.power_lost
         )
         self._local: dict[uuid.UUID, _LocalStream] = {}
-        self._blocked: dict[PartitionKey, _Blocked] = {}
-        # Partitions that have lost their leader, until a publisher has found the next one ready. The time is
-        # when publishers stop waiting for a leader.
+        self._blocked: dict[PartitionKey, _PublisherBlock] = {}
+        # Partitions that have lost their leader, with the deadline for publishers to wait for a new one. An
+        # entry is removed when a publisher finds that there is a leader again.
         self._leaderless: dict[PartitionKey, float] = {}
         self._paused_readers: Counter[PartitionKey] = Counter()
-        self._replicates_paused = False  # the result of the last check whether all servers can do that
+        self._replicates_paused = False  # whether all servers support replicating paused partitions
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
-        open_files.capacity = _most_open_files()
+        open_files.capacity = _max_open_logs()
         self._logger = logging.getLogger("liftbridge.streams")
-        self.routes = routes
+        self.routes = publisher.routes
         self.counts = Counts()
 
     def partition(self, stream: str, partition_id: int) -> Partition | None:
@@ -246,8 +240,7 @@ class Streams:
         return None if local is None else local.partitions.get(key[1])
 
     def lack_of_room(self, count: int) -> str:
-        """Return why this server cannot take `count` more partitions. Empty if it can. Paused partitions do
-        not count."""
+        """Return why this server cannot host `count` more active partitions, or "" if it can."""
         most = self._config.streams.max_partitions
         room = most - self._state.load(self._broker).partitions
         if count <= room:
@@ -256,6 +249,24 @@ class Streams:
             f"this server has room for {room} more partitions, not for {count}; delete or pause streams, or "
             "raise streams.max.partitions"
         )
+
+    def zero_subject_warnings(self, streams: Iterable[Stream]) -> Iterator[str]:
+        """Yield a warning for each `<subject>.0` that NATS refuses to deliver to a partition leader here.
+
+        NATS permissions that were written for an earlier release do not include this subject. The refusal is
+        therefore not a problem of the partition, which would make a working cluster count as unhealthy.
+        """
+        refused = self._ingest.connection.missing
+        for stream in streams if refused else ():
+            for subject in stream.zero_subjects if stream.partitions[0].leader == self._broker else ():
+                # If NATS refuses the main subject too, the partition already reports a problem.
+                if subject in refused and subject.removesuffix(".0") not in refused:
+                    yield (
+                        f"stream {stream.name!r} does not store messages published to {subject!r}, because "
+                        f"NATS refuses the subscription: {refused[subject]}. If nothing publishes to that "
+                        f"subject, run `liftbridge stream edit {shlex.quote(stream.name)} "
+                        "--no-nats-zero-suffix`"
+                    )
 
     def __iter__(self) -> Iterator[Partition]:
         for local in self._local.values():
@@ -281,7 +292,7 @@ class Streams:
         """Limit the number of open files. Some sync policies never request the sync that a log needs before
         it can close its file."""
         while True:
-            await trio.sleep(REST_SECONDS)
+            await trio.sleep(OPEN_FILES_POLL_INTERVAL)
             if len(open_files) > open_files.capacity:
                 await trio.to_thread.run_sync(open_files.sync_waiting)
 
@@ -299,7 +310,7 @@ class Streams:
             await self.wait_replica_ready(stream.stream_id, partition_id)
 
     async def wait_replica_ready(self, stream_id: uuid.UUID, partition_id: int) -> None:
-        """Do the same for one partition. Returns at once if it has no replica here."""
+        """Wait like `wait_ready`, for one partition. Return immediately if it has no replica here."""
         await self.wait_created(stream_id)
         partition = self.replica((stream_id, partition_id))
         if partition is not None:
@@ -312,7 +323,7 @@ class Streams:
         if local is not None:
             await local.complete.wait()
 
-    def positions(self, replicas: Collection[tuple[uuid.UUID, int]]) -> dict[tuple[uuid.UUID, int], Position]:
+    def positions(self, replicas: Collection[PartitionKey]) -> dict[PartitionKey, Position]:
         """Return the ends of the logs of local replicas. Replicas whose position is unknown are left out."""
         found = {}
         for stream_id, partition_id in replicas:
@@ -326,8 +337,8 @@ class Streams:
 
     @property
     def proven(self) -> bool:
-        """Whether every local replica has what the metadata expects of it, as far as its leader can tell."""
-        # Servers ask again and again, and there may be many partitions.
+        """Whether every local replica is safe to elect; see `Partition.proven`."""
+        # This is polled often and there may be many partitions, so check the last unproven one first.
         if self._unproven is None or self._unproven.proven:
             self._unproven = next((partition for partition in self if not partition.proven), None)
         return self._unproven is None
@@ -374,8 +385,10 @@ class Streams:
             self._changed(stream)
 
     def _deleted(self, stream_id: uuid.UUID, *, known: bool) -> None:
-        """Close a stream that is not in the metadata. `known` says whether it is known to be deleted. Its
-        subscriptions end now, and its files are deleted in the background."""
+        """Close a stream that is no longer in the metadata, and end its subscriptions.
+
+        If it is `known` to have been deleted, its files are removed in the background.
+        """
         local = self._local[stream_id]
         local.deleted = True
         for key in [key for key in self._leaderless if key[0] == stream_id]:
@@ -472,7 +485,9 @@ class Streams:
                 was_paused = partition.state is State.PAUSED
                 before, purged = partition.stream, partition.model.purged
                 partition.apply_metadata(stream, model, self._leads(model) or partition.leads_alone(model))
-                if stream.settings != before.settings or _has_other_subjects(stream, before):
+                if stream.settings != before.settings or stream.partition_subjects(
+                    0
+                ) != before.partition_subjects(0):
                     partition.apply_settings(settings)
                     self._cleaner.hasten(partition)
                 if model.purged != purged:
@@ -483,7 +498,7 @@ class Streams:
                 self._adjust_paused(local, partition)
             running = local.running.get(model.id)
             if running is not None and running.elected and not local.has(running) and not self._leads(model):
-                running.step_down()  # it was paused and replaced, and still stores earlier messages
+                running.step_down()  # a paused and replaced object that still stores earlier messages
             self._mark_route(stream, model)
         if pausing:
             self._spawn(partial(self._pause, pausing))
@@ -502,7 +517,7 @@ class Streams:
         *,
         replicates_only: bool = False,
     ) -> None:
-        """Create a replica, which replaces a paused one, and start its task unless it needs no log."""
+        """Create a replica, replacing any paused object, and start its task if it needs a log."""
         if self._nursery is None:
             return
         previous = local.partitions.get(model.id)
@@ -528,17 +543,23 @@ class Streams:
         if partition.closed:
             self._adjust_paused(local, partition)
         else:
-            turn = local.reserve(model.id)
-            self._nursery.start_soon(self._run_replica, local, partition, previous, turn, name="replica")
+            reservation = local.reserve(model.id)
+            self._nursery.start_soon(
+                self._run_replica, local, partition, previous, reservation, name="replica"
+            )
 
     async def _run_replica(
-        self, local: _LocalStream, partition: Partition, previous: Partition | None, turn: Awaitable[None]
+        self,
+        local: _LocalStream,
+        partition: Partition,
+        previous: Partition | None,
+        reservation: Awaitable[None],
     ) -> None:
         """Run a replica as soon as its directory is available. `previous` is the object that it replaces."""
-        await turn
+        await reservation
         if previous is not None:
             partition.data.keep_committed(previous.data)
-        del previous, turn  # this task may run for months
+        del previous, reservation  # this task may run for months
         local.running[partition.model.id] = partition
         try:
             await self._lifecycle.run(partition)
@@ -568,14 +589,14 @@ class Streams:
         First NATS has to get the messages. Then the ingest connection is flushed. NATS keeps the order, so
         the messages arrive before the answer to the flush.
         """
-        with trio.move_on_after(DRAIN_SECONDS):
+        with trio.move_on_after(DRAIN_TIMEOUT):
             with contextlib.suppress(NatsUnavailableError):
                 await self._published()
             with contextlib.suppress(NatsUnavailableError):
                 await self._ingest.connection.flush()
 
     def _adjust_paused(self, local: _LocalStream, partition: Partition) -> None:
-        """Open the log of a paused partition while it is needed, and close it afterwards."""
+        """Open or close the log of a paused partition, depending on whether it is currently needed."""
         stream, model = partition.stream, partition.model
         if not model.paused:
             return
@@ -597,7 +618,8 @@ class Streams:
     async def reading_paused(self, partition: Partition) -> AsyncIterator[None]:
         """Keep the log of a paused partition open during the block, without resuming the partition.
 
-        Another object may have replaced `partition` when the block begins. If it leads, it is established.
+        A new object may have replaced `partition` by the time the block starts. If that object is the leader,
+        its high watermark is established.
         """
         key = partition.stream.stream_id, partition.model.id
         local = self._local[key[0]]
@@ -624,7 +646,7 @@ class Streams:
                 self._adjust_paused(local, current)
 
     def _on_brokers_changed(self) -> None:
-        """Start or stop to replicate paused partitions if all servers can do that now, or one cannot."""
+        """Start or stop replicating paused partitions, depending on whether all servers now support that."""
         before = self._replicates_paused
         self._replicates_paused = replicates_paused(self._state.brokers.values())
         if self._replicates_paused != before:
@@ -639,10 +661,9 @@ class Streams:
     # -- routes ------------------------------------------------------------------------------------------
 
     def mark_route(self, partition: Partition) -> None:
-        """Tell publishers whether a partition takes messages."""
-        if self.partition(partition.stream.name, partition.model.id) is partition:
+        """Update the publish route of a partition to show whether it accepts messages."""
+        if self.partition(partition.stream.name, partition.model.id) is partition:  # not deleted or replaced
             self._mark_route(partition.stream, partition.model)
-        # otherwise it was deleted or replaced
 
     def _mark_route(self, stream: Stream, model: PartitionModel) -> None:
         route = self.routes.get(stream.name.encode())
@@ -652,26 +673,26 @@ class Streams:
         partition = local.partitions.get(model.id)
         key = stream.stream_id, model.id
         if not model.leader:
-            self._leaderless.setdefault(key, trio.current_time() + LEADERLESS_SECONDS)
+            self._leaderless.setdefault(key, trio.current_time() + LEADERLESS_TIMEOUT)
             if (held := self._blocked.pop(key, None)) is not None:
                 held.over.set()  # from here on, publishers wait for a leader
         waiting = model.paused or local.resume_all or key in self._blocked or key in self._leaderless
         if partition is not None and self._leads(model):
-            # If NATS refuses the subscription, publishers get an error instead of waiting
-            # (`PauseManager.ready`).
+            # If NATS refuses the subscription, send publishers to `PauseManager.ready`, which returns an
+            # error.
             waiting = waiting or partition.state is State.PAUSED or partition.subscription_refused
             waiting = waiting or not partition.ready.is_set()
         route.mark(model.id, readonly=model.readonly, waiting=waiting)
 
     def block_clients(self, keys: Iterable[PartitionKey]) -> None:
-        """Let clients of this server wait before they publish to partitions whose leaders change."""
-        until = trio.current_time() + BLOCKED_SECONDS
+        """Block this server's publishers to partitions whose leadership is being transferred."""
+        until = trio.current_time() + BLOCK_TIMEOUT
         for key in keys:
-            self._blocked[key] = _Blocked(until)
+            self._blocked[key] = _PublisherBlock(until)
             self._refresh_route(key)
 
     def unblock_clients(self, keys: Iterable[PartitionKey]) -> None:
-        """Let these clients continue."""
+        """Unblock the publishers that `block_clients` has blocked."""
         for key in keys:
             held = self._blocked.pop(key, None)
             if held is not None:
@@ -687,11 +708,12 @@ class Streams:
                 self.unblock_clients([key])
 
     def leaderless_until(self, key: PartitionKey) -> float | None:
-        """Until when publishers wait for a leader. None if the partition is known to have one."""
+        """Return the deadline for publishers to wait for a leader, or None if the partition is
+        known to have one."""
         return self._leaderless.get(key)
 
     def found_leader(self, key: PartitionKey) -> None:
-        """A partition that had lost its leader receives messages again."""
+        """Record that a leaderless partition has a leader again."""
         if self._leaderless.pop(key, None) is not None:
             self._refresh_route(key)
 
@@ -703,8 +725,11 @@ class Streams:
     # -- files -------------------------------------------------------------------------------------------
 
     async def _remove_stream(self, stream_id: uuid.UUID, deleted: bool) -> None:
-        """Remove a stream that is not in the metadata. Delete its files only if it is known to be deleted,
-        because a snapshot may lack it for another reason."""
+        """Remove a stream that is no longer in the metadata.
+
+        Its files are deleted only if it is known to be `deleted`, because a snapshot may lack it
+        for other reasons.
+        """
         local, directory = self._local[stream_id], self._files.directory(stream_id)
         with trio.CancelScope(shield=True):
             await local.wait_released()
@@ -726,11 +751,13 @@ class Streams:
             key = stream.stream_id, model.id
             self._nursery.start_soon(self._remove_replica, local, key, local.reserve(model.id))
 
-    async def _remove_replica(self, local: _LocalStream, key: PartitionKey, turn: Awaitable[None]) -> None:
+    async def _remove_replica(
+        self, local: _LocalStream, key: PartitionKey, reservation: Awaitable[None]
+    ) -> None:
         """Delete the files of a replica that was moved away if other servers have all its data."""
         stream_id, partition_id = key
         with trio.CancelScope(shield=True):
-            await turn
+            await reservation
             if partition_id not in local.partitions:  # otherwise the replica has returned
                 directory = self._files.directory(stream_id, partition_id)
                 stream = self._state.stream_by_id(stream_id)
@@ -745,8 +772,10 @@ class Streams:
         local.release(partition_id)
 
     async def clean_up(self) -> None:
-        """Finish deletions that a stop has interrupted, delete files of replicas that were moved away
-        meanwhile, and report unknown files. The metadata has to be current."""
+        """Finish interrupted deletions, delete replicas that were moved away, and report unknown files.
+
+        The metadata must be up to date.
+        """
         streams = {str(stream.stream_id): stream for stream in self._state.streams.values()}
         deleted = set(map(str, self._state.deleted_ids))
         for key in await trio.to_thread.run_sync(self._files.clean_up, streams, deleted):
@@ -758,15 +787,11 @@ class Streams:
                 await self._remove_replica(local, key, local.reserve(key[1]))
 
 
-def _most_open_files() -> int:
+def _max_open_logs() -> int:
     """Raise the limit of open files as far as possible. Returns how many logs may stay open."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):  # macOS reports a higher limit than it allows
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         soft = hard
     unlimited = soft == resource.RLIM_INFINITY
-    return MOST_AWAKE_LOGS if unlimited else min(MOST_AWAKE_LOGS, int(soft * SHARE_OF_FILES))
-
-
-def _has_other_subjects(stream: Stream, before: Stream) -> bool:
-    return stream.partition_subjects(0) != before.partition_subjects(0)
+    return MAX_OPEN_LOGS if unlimited else min(MAX_OPEN_LOGS, int(soft * SHARE_OF_FILES))

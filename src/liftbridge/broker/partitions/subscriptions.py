@@ -2,11 +2,11 @@
 
 A subscription moves through a log in large reads. Each read returns a buffer of complete gRPC messages, which
 is sent without changes. Only committed messages are delivered. At the end of the log, commits send new
-messages directly while the task of the subscription sleeps (`_Tail`).
+messages directly while the task of the subscription sleeps (`_TailSender`).
 
 Retention or a purge may remove messages before a subscriber gets them. The subscription continues at the
-oldest message. A client that sends the metadata `liftbridge-gaps` is told so by an empty message, and a
-message with only the offset where the subscription continues.
+oldest message. A client that sends the metadata `liftbridge-gaps` is notified by an empty message, followed
+by a message that contains only the offset where the subscription continues.
 
 A subscription with a filter has a `Scan` (`scans.py`). Its reads return only the messages that pass, and are
 not shared.
@@ -14,8 +14,9 @@ not shared.
 All errors in a request are found before the handshake is sent. So a subscription that has sent the handshake
 is valid.
 
-If another server leads, the status depends on the handshake. Before it, the call is forwarded, or refused
-with FAILED_PRECONDITION. After it, clients take that for "paused", and subscribe again after UNAVAILABLE.
+If another server is the leader before the handshake, the call is forwarded or rejected with
+FAILED_PRECONDITION. After the handshake, clients would interpret that code as "paused", so they get
+UNAVAILABLE, which makes them resubscribe.
 
 Tests: tests/system/server/test_server_subscribe.py.
 """
@@ -41,7 +42,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.reasons import Reason
 
-# Metadata of a call whose client wants to know of messages that it has missed.
+# The request metadata key with which a client asks to be notified of messages that it has missed.
 GAPS = "liftbridge-gaps"
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
 HANDSHAKE = Frames(EMPTY_MESSAGE)
@@ -54,11 +55,11 @@ _logger = logging.getLogger("liftbridge.subscriptions")
 
 
 @dataclass(slots=True)
-class Sent:
-    """How far a subscription has come. Its task notes that after each batch, and its tail knows it anyway."""
+class DeliveryPosition:
+    """The delivery position of a subscription, which both its task and its tail sender advance."""
 
     noted: int | None = None
-    tail: _Tail | None = None
+    tail: _TailSender | None = None
 
     def following(self, start: int) -> int:
         """Return the offset that is sent next."""
@@ -76,9 +77,9 @@ class Range:
         ended: whether there is nothing to deliver. The subscription then ends after the handshake.
         readonly: whether the subscription ends because the partition is readonly.
         replica: whether a follower may serve it.
-        due: the first offset that the client has asked for, if it wants to know what is missing.
+        due: the start offset that the client requested if it wants gap reports, and otherwise None.
         scan: the state of the filter, if there is one.
-        sent: how far the subscription has come, for operators.
+        sent: the delivery position, which is shown to operators.
     """
 
     start: int
@@ -89,7 +90,7 @@ class Range:
     replica: bool = False
     due: int | None = None
     scan: Scan | None = None
-    sent: Sent = field(default_factory=Sent, compare=False)
+    sent: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
 
 
 async def resolve(
@@ -132,8 +133,11 @@ async def resolve(
 
 
 async def _committed(partition: Partition, offset: int, *, replica: bool) -> None:
-    """Wait for the commit of an offset. Its publisher may have an ack already: of the leader alone, or of a
-    former leader that knew a higher watermark."""
+    """Wait until an offset is committed on this replica.
+
+    Its publisher may already have an ack, either under the ack policy LEADER or from a former leader with a
+    higher watermark.
+    """
     while _may_be_read(partition, replica=replica):
         if partition.data.high_watermark >= offset:
             return
@@ -186,18 +190,19 @@ async def _stop(partition: Partition, request: api_pb2.SubscribeRequest) -> int 
     raise rpc_error(StatusCode.INVALID_ARGUMENT, f"unknown stop position {position}")
 
 
-class _Search(Protocol):
-    """A search of a log for a time. A strict one raises CorruptBatchError if the answer may be damaged."""
+class _TimestampSearch(Protocol):
+    """A timestamp search in a log. With `strict`, it raises CorruptBatchError if damage may
+    affect the result."""
 
     def __call__(self, timestamp_ns: int, *, strict: bool = False) -> int: ...
 
 
-async def _search(partition: Partition, search: _Search, timestamp: int) -> int:
+async def _search(partition: Partition, search: _TimestampSearch, timestamp: int) -> int:
     """Search for a timestamp in a worker thread. Damaged offsets are repaired first if possible."""
     while True:
         try:
             return await trio.to_thread.run_sync(partial(search, timestamp, strict=True))
-        except CorruptBatchError as error:  # noqa: PERF203 (a repetition follows a repair)
+        except CorruptBatchError as error:  # noqa: PERF203 (retried after a repair)
             if error.first_offset < 0 or not await partition.repaired(error.first_offset, "reader"):
                 return await trio.to_thread.run_sync(search, timestamp)
 
@@ -222,14 +227,10 @@ async def refuse_paused(partition: Partition) -> AsyncIterator[Frames]:
 async def deliver(
     partition: Partition, wanted: Range, shared: FrameCache, outlet: Outlet
 ) -> AsyncGenerator[Frames, None]:
-    """Yield the handshake, then the messages of a range. Always ends with an RpcFailedError that has the
-    reason.
+    """Yield the handshake and then the messages of a range. Always end with an RpcFailedError.
 
     Arguments:
-        partition: the partition to read.
-        wanted: the range.
-        shared: the reads that subscribers share.
-        outlet: sends messages directly that are committed while the caller waits for the next frames.
+        outlet: sends newly committed messages directly while the caller is waiting for the next frames.
     """
     partition.subscribers += 1
     try:
@@ -261,7 +262,7 @@ async def _forward(
     scan = wanted.scan
     tail = None
     if wanted.stop is None and not (scan is not None and scan.slow):
-        tail = wanted.sent.tail = _Tail(partition, shared, outlet, wanted)
+        tail = wanted.sent.tail = _TailSender(partition, shared, outlet, wanted)
     while True:
         wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
@@ -308,7 +309,7 @@ async def _forward(
             yield Frames(data)
 
 
-async def _wait_filtered(partition: Partition, scan: Scan, tail: _Tail | None, offset: int) -> int:
+async def _wait_filtered(partition: Partition, scan: Scan, tail: _TailSender | None, offset: int) -> int:
     """Wait at the end of a partition, at most until a report is due. Returns the offset to continue at."""
     with trio.move_on_at(scan.deadline):
         await (partition.waiters.wait() if tail is None else tail.follow(offset))
@@ -316,18 +317,19 @@ async def _wait_filtered(partition: Partition, scan: Scan, tail: _Tail | None, o
 
 
 def _begin(partition: Partition) -> int:
-    """The first offset that may be delivered. The log removes purged messages later."""
+    """Return the first offset that may be delivered. The log may still contain purged messages before it."""
     return max(partition.data.log.start_offset, partition.data.model.purged)
 
 
 def _gap(following: int, scan: Scan | None) -> Frames:
-    """Tell the client that all messages between its position and an offset are gone."""
+    """Return the frames that report a gap from the client's position up to offset `following`."""
     gap = EMPTY_MESSAGE + message_frame(api_pb2.Message(offset=following).SerializeToString())
     return Frames(gap if scan is None else scan.report() + gap)
 
 
 def _first_read(frames: bytes, following: int, scan: Scan | None) -> int:
-    """The first offset that a read has found, even if a filter has left it out; otherwise `following`."""
+    """Return the first offset that a read encountered, even if it was filtered out, or
+    `following` if none."""
     if scan is not None and scan.only.first >= 0:
         return scan.only.first
     if not frames:
@@ -336,8 +338,8 @@ def _first_read(frames: bytes, following: int, scan: Scan | None) -> int:
     return api_pb2.Message.FromString(frames[PREFIX_SIZE : PREFIX_SIZE + length]).offset
 
 
-class _Tail:
-    """A subscription at the end of a partition. It sends new messages while the task sleeps.
+class _TailSender:
+    """The sender for a subscription that has caught up. It sends on each commit while the task sleeps.
 
     Attributes:
         offset: the next offset to read.
@@ -399,7 +401,7 @@ class _Tail:
         deadline = scan.deadline
         scan.note(self.offset, following, len(data), self._partition.data.sent)
         self.offset = following
-        return following >= limit and scan.deadline == deadline  # the task waits for the time of a report
+        return following >= limit and scan.deadline == deadline  # a new report deadline must wake the task
 
 
 def _shareable(partition: Partition, offset: int) -> bool:
@@ -422,7 +424,7 @@ async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames
             if not scan.only.deleted:
                 partition.data.sent.add(1, len(data), time.monotonic())
                 yield Frames(data)
-            scan.report()  # discarded: its position is before the message
+            scan.report()  # discard the pending report, whose position is before the message
             return
         if scan is not None:
             scan.note(last, max(offset, floor - 1), len(data), partition.data.sent)
@@ -452,7 +454,7 @@ async def read_batch(
                 return await trio.to_thread.run_sync(
                     partial(read, offset, bound, partition.prefix, READ_BYTES, nowait=False)
                 )
-        except CorruptBatchError as error:  # noqa: PERF203 (a repetition follows a repair)
+        except CorruptBatchError as error:  # noqa: PERF203 (retried after a repair)
             damaged = offset if error.first_offset < 0 else error.first_offset
             if not await partition.repaired(damaged, "reader"):
                 raise _unreadable(partition, f"at offset {offset}", error) from error
@@ -506,8 +508,8 @@ def ended(partition: Partition) -> RpcFailedError:
 
 
 def interrupted(partition: Partition) -> RpcFailedError:
-    """Return the status that ends a running subscription. If another server can serve it, the client learns
-    to subscribe there."""
+    """Return the status that ends a running subscription. It is UNAVAILABLE if the client should resubscribe
+    on another server."""
     if partition.state in (State.FOLLOWING, State.MOVED) or (
         partition.state is State.OFFLINE and partition.successors
     ):

@@ -1,10 +1,12 @@
-"""Knows which NATS subjects are recorded by streams that store messages.
+"""Tracks which NATS subjects are recorded by writable streams.
 
-Several streams may record a subject, and a publisher takes the first ack. A read-only partition refuses
-messages faster than others store them. So its leader sends no negative acks on a subject that a writable
-stream records, too: publishers would take them for the answer, and send again what is stored.
+Several streams may record a subject, and a publisher takes the first ack. A read-only partition
+refuses messages faster than others store them. So its leader sends no negative acks on a subject
+that a writable stream records, too: publishers would treat the negative ack as the result, and
+resend a message that was stored.
 
-Whoever publishes to a stream by its name does not depend on this: servers refuse that before they send it.
+Publishing to a read-only stream by name is not affected, because the server rejects that before
+it reaches NATS.
 
 Tests: tests/system/server/test_server_readonly.py.
 """

@@ -6,7 +6,13 @@ import pytest
 import trio
 
 from liftbridge.broker.partition_health import Cause, Problem
-from liftbridge.broker.partitions.backoff import FIRST_DELAY, MAX_DELAY, RESET_AFTER, RETRIES_AT_ONCE, Backoff
+from liftbridge.broker.partitions.retry_scheduler import (
+    FIRST_DELAY,
+    MAX_CONCURRENT_RETRIES,
+    MAX_DELAY,
+    RESET_AFTER,
+    ReplicaRetryScheduler,
+)
 
 
 class Failing:
@@ -37,14 +43,14 @@ class Failing:
 
 
 async def test_delays_grow_up_to_a_limit(autojump_clock):
-    replica = Failing(Backoff(), works_from=60)
+    replica = Failing(ReplicaRetryScheduler(), works_from=60)
     await replica.fail()
     delays = [later[0] - earlier[1] for earlier, later in pairwise(replica.retries)]
     assert delays[:6] == pytest.approx([0.5, 1, 2, 4, MAX_DELAY, MAX_DELAY])
 
 
 async def test_delays_start_over_only_after_the_replica_has_worked_for_a_while(autojump_clock):
-    replica = Failing(Backoff(), works_from=0)
+    replica = Failing(ReplicaRetryScheduler(), works_from=0)
     assert await replica.fail() == pytest.approx(FIRST_DELAY)
     assert await replica.fail() == pytest.approx(2 * FIRST_DELAY)
     await trio.sleep(RESET_AFTER + 1)
@@ -52,7 +58,7 @@ async def test_delays_start_over_only_after_the_replica_has_worked_for_a_while(a
 
 
 async def test_replicas_are_retried_a_few_at_a_time_and_recover_together(autojump_clock):
-    backoff = Backoff()
+    backoff = ReplicaRetryScheduler()
     replicas = [Failing(backoff, works_from=60) for _ in range(100)]
     async with trio.open_nursery() as nursery:
         for replica in replicas:
@@ -60,6 +66,6 @@ async def test_replicas_are_retried_a_few_at_a_time_and_recover_together(autojum
             await trio.sleep(0 if replica in replicas[:50] else 0.1)
     assert max(len(replica.retries) for replica in replicas) < 17
     first_starts = [replica.retries[0][0] for replica in replicas]
-    assert first_starts.count(min(first_starts)) == RETRIES_AT_ONCE
+    assert first_starts.count(min(first_starts)) == MAX_CONCURRENT_RETRIES
     recovered = [replica.retries[-1][1] for replica in replicas]
     assert max(recovered) - min(recovered) < 1

@@ -1,8 +1,8 @@
-"""Decides when failed replicas are retried.
+"""Schedules the retries of failed replicas.
 
-A full disk, an I/O error or too many open files may end at any time, and nobody should have to tell the
-server. The first retry comes soon, and the delays double. If a replica has worked for a while, its next
-failure starts with a short delay again.
+A full disk, an I/O error or a lack of file descriptors can clear at any time, and the server
+should recover without operator action. Retries use exponential backoff, which is reset once a
+replica has worked for a while.
 
 One cause often affects thousands of replicas, and each retry costs a thread and some reads. So only a few
 run at a time, and the delays grow with the number of failed replicas. When one replica recovers, the others
@@ -22,25 +22,27 @@ from liftbridge.broker.partitions.partition import Partition
 
 FIRST_DELAY = 0.25
 MAX_DELAY = 5.0
-# The same for causes that an operator has to remove.
+# The maximum delay for failures that only an operator can fix.
 MAX_OPERATOR_DELAY = 30.0
 NEEDS_OPERATOR = (Cause.KEY_MISSING, Cause.LOG_DAMAGED)
 # The maximum grows by this much for each failed replica, which limits the retries per second.
 DELAY_PER_REPLICA = 0.01
 # After this long without a retry, the delays of a replica start over.
 RESET_AFTER = 60.0
-RETRIES_AT_ONCE = 8
+MAX_CONCURRENT_RETRIES = 8
 
 
-class Backoff:
-    """The retries of all replicas of a server. The task of a failed replica alternates `delay` and
-    `retry`."""
+class ReplicaRetryScheduler:
+    """The scheduler for the retries of all failed replicas on a server.
+
+    The task of a failed replica calls `delay` and `retry` alternately.
+    """
 
     def __init__(self) -> None:
-        self._last_retry: dict[Partition, tuple[float, float]] = {}  # its delay and its time
+        self._last_retry: dict[Partition, tuple[float, float]] = {}  # (delay, time of the retry)
         self._waiting: dict[trio.CancelScope, Cause] = {}
-        self._limit = trio.Semaphore(RETRIES_AT_ONCE)
-        self._hurried_at: dict[Cause, float] = {}
+        self._limit = trio.Semaphore(MAX_CONCURRENT_RETRIES)
+        self._retried_others_at: dict[Cause, float] = {}
 
     @contextmanager
     def delay(self, partition: Partition, cause: Cause) -> Iterator[None]:
@@ -59,7 +61,8 @@ class Backoff:
                 self._last_retry[partition] = delay, trio.current_time()
 
     async def retry(self, partition: Partition, attempt: Callable[[], Awaitable[None]]) -> None:
-        """Call `attempt` when it is the turn of a replica, unless it has recovered or is closing by then."""
+        """Wait for a free retry slot and call `attempt`, unless the replica has recovered or is
+        closing by then."""
         async with self._limit:
             problem = partition.broken
             if problem is None:
@@ -67,17 +70,18 @@ class Backoff:
             await attempt()
         self._last_retry[partition] = self._last_retry[partition][0], trio.current_time()
         if partition.broken is None and not partition.closing:
-            self._hurry(problem.cause)
+            self._retry_others(problem.cause)
 
     def discard(self, partition: Partition) -> None:
         """Forget a replica that is closed."""
         self._last_retry.pop(partition, None)
 
-    def _hurry(self, cause: Cause) -> None:
-        """End the delays of other replicas with the same cause, which has probably ended for them too."""
+    def _retry_others(self, cause: Cause) -> None:
+        """Retry all other replicas with the same cause of failure now, since it has probably
+        cleared for them too."""
         now = trio.current_time()
-        if now >= self._hurried_at.get(cause, -inf) + 1:
-            self._hurried_at[cause] = now
+        if now >= self._retried_others_at.get(cause, -inf) + 1:
+            self._retried_others_at[cause] = now
             for scope, its_cause in self._waiting.items():
                 if its_cause is cause:
                     scope.cancel()
