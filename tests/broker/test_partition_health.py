@@ -132,7 +132,7 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
 
 
 async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(tmp_path, monkeypatch):
-    monkeypatch.setattr("liftbridge.broker.partitions.backoff.FIRST_DELAY", 3600)
+    monkeypatch.setattr("liftbridge.broker.partitions.retry_scheduler.FIRST_DELAY", 3600)
     async with scene_of(fault_of("an fdatasync fails"), tmp_path) as scene:
         leader, follower = await two_replicas(scene)
         assert await leader.publish(b"before") == 0

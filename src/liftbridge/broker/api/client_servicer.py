@@ -120,9 +120,10 @@ class ApiServicer(PublishServicer):
                 shown(stream.name),
                 shown(with_comma[0]),
             )
+        warnings = warn_about_overlap(self._streams, stream)
         with trio.move_on_after(LEADER_TIMEOUT):
-            await self._readiness.wait(stream)
-        return api_pb2.CreateStreamResponse(warnings=warn_about_overlap(self._streams, stream))
+            warnings += await self._readiness.wait(stream)
+        return api_pb2.CreateStreamResponse(warnings=warnings)
 
     async def DeleteStream(
         self, input_message: api_pb2.DeleteStreamRequest, request: Request

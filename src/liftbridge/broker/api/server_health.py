@@ -72,6 +72,7 @@ class HealthCollector:
 
     async def own_health(self) -> cluster_pb2.BrokerHealth:
         health = cluster_pb2.BrokerHealth(version=__version__, notices=self._access.notices())
+        health.notices.extend(self._streams.zero_subject_warnings(self._state.streams.values()))
         health.quotas.extend(self._parts[Quotas].reached())
         progress = self._scrubber.progress
         health.stored_bytes, health.checked_bytes = progress.stored, progress.checked

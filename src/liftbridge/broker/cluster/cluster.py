@@ -568,7 +568,7 @@ class Cluster:
     async def transfer_leadership(
         self,
         leave: Callable[[], Awaitable[None]],
-        ready: Callable[[Stream, Sequence[int]], Awaitable[None]],
+        ready: Callable[[Stream, Sequence[int]], Awaitable[object]],
     ) -> None:
         """Transfer the partitions and the metadata leadership of this server to others, if there are any.
 
