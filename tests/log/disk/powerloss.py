@@ -50,6 +50,7 @@ class Kind(IntEnum):
     SYNC = 10
     SYNC_DIRECTORY = 11
     NOTE = 12
+    SYNC_FILE_SYSTEM = 13
 
 
 class Order(Enum):
@@ -261,6 +262,8 @@ class Disk:
             self._file(event.inode).pending.append(_Change(event.position, data))
         elif event.kind in (Kind.SYNC, Kind.SYNC_DIRECTORY):
             self._sync(event)
+        elif event.kind is Kind.SYNC_FILE_SYSTEM:
+            self._sync_file_system(event)
         else:
             self._name(event)
 
@@ -278,6 +281,13 @@ class Disk:
         if isinstance(node, _Directory) and node.pending:
             self._committed = max(self._committed, node.pending[-1].order)
         node.sync()
+
+    def _sync_file_system(self, event: Event) -> None:
+        """Sync every file and directory. A failed syncfs syncs nothing; each file's own sync then decides."""
+        if not event.error:
+            self._committed = self._order
+            for node in self._nodes.values():
+                node.sync()
 
     def _name(self, event: Event) -> None:
         self._order += 1

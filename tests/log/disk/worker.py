@@ -19,7 +19,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from log_helpers import MEMORY
+import trio
+from log_helpers import MEMORY, numbered, open_log
 
 import liftbridge.log.recovery
 import liftbridge.log.segment_store
@@ -27,7 +28,7 @@ import liftbridge.log.start_note
 import liftbridge.log.writer
 from disk.workload import EVERYTHING, OPTIONS, Workload, note_nothing
 from disk.writer import write
-from liftbridge.log import LogDamagedError
+from liftbridge.log import Flusher, LogDamagedError
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.writer import LogWriter
 
@@ -94,6 +95,27 @@ def run_code(root: str, journal: str, plan: list[int], code: str) -> Any:
     names: dict[str, Any] = {"os": os, "Path": Path, "note": note, "result": None}
     exec(code, names)
     return {"calls": calls(), "result": names["result"]}
+
+
+def run_flush(root: str, journal: str, plan: list[int], logs: int, messages: int) -> list[Any]:
+    """Append to several logs and let the flusher sync them together. Return what it reports for each."""
+    start_disk(root, journal, plan)
+    _SHIM.disk_favour_syncfs()
+    opened = [open_log(Path(root) / str(number)) for number in range(logs)]
+    reported: list[Any] = []
+
+    async def flush() -> None:
+        flusher = Flusher()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(flusher.run)
+            for log in opened:
+                log.writer.append(numbered(0, messages))
+                flusher.request(log.writer, reported.append, reported.append)
+            await flusher.drain()
+            nursery.cancel_scope.cancel()
+
+    trio.run(flush)
+    return reported
 
 
 # ---- logs that are broken on purpose: the tests have to notice each ----
@@ -178,7 +200,12 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "removed before it is noted": _removed_before_it_is_noted,
 }
 
-TASKS: dict[str, Callable[..., Any]] = {"script": run_script, "code": run_code, "write": write}
+TASKS: dict[str, Callable[..., Any]] = {
+    "script": run_script,
+    "code": run_code,
+    "flush": run_flush,
+    "write": write,
+}
 
 
 # ---- the loop ----
