@@ -9,7 +9,7 @@ from pathlib import Path
 
 from log_helpers import SEGMENT_HEADER, STREAM, segments
 
-from liftbridge.log import BatchBuilder, Compacted, Log, LogOptions, Throttle
+from liftbridge.log import BatchBuilder, CompactionResult, Log, LogOptions, Throttle
 from liftbridge.log.header import SegmentHeader
 
 _BATCH = struct.Struct("<IIIHHqIIQqqqihHII")
@@ -109,7 +109,7 @@ def keyed(log: Log, *records: tuple[bytes | None, bytes | None], epoch: int = 0)
     return log.writer.append(entries([Entry(*each) for each in records], log.last_timestamp + 1), epoch)
 
 
-def compact(log: Log, now_ns: int = HOUR, limit_offset: int | None = None) -> Compacted:
+def compact(log: Log, now_ns: int = HOUR, limit_offset: int | None = None) -> CompactionResult:
     return log.maintenance.compact(
         now_ns, log.next_offset if limit_offset is None else limit_offset, UNTHROTTLED
     )

@@ -214,7 +214,7 @@ def test_random_bytes_decompress_or_raise_value_error(body, attributes, raw_leng
 @pytest.mark.parametrize("change", [-1, 1, 1000])
 def test_wrong_length_is_rejected(compression, change):
     attributes, body = encode(codec(compression))
-    with pytest.raises(ValueError, match=r"header tells|no LZ4 block"):
+    with pytest.raises(ValueError, match=r"header declares|not an LZ4 block"):
         decode(codec(), body, attributes, raw_length=len(RECORDS) + change)
 
 
@@ -256,12 +256,12 @@ def test_impossible_length_is_rejected_before_allocation():
 @pytest.mark.parametrize("raw_length", [-1, MAX_RAW_LENGTH + 1])
 @pytest.mark.parametrize("attributes", [0, 1, 2, 8])
 def test_an_impossible_length_is_refused(raw_length, attributes):
-    with pytest.raises(ValueError, match="are the most"):
+    with pytest.raises(ValueError, match="the limit is"):
         codec("none", KEY).decode(b"x", attributes=attributes, raw_length=raw_length, **asdict(HEADER))
 
 
 def test_batch_above_maximum_length_is_rejected():
-    with pytest.raises(ValueError, match="are the most"):
+    with pytest.raises(ValueError, match="the limit is"):
         encode(codec("lz4"), bytes(MAX_RAW_LENGTH + 1))
 
 

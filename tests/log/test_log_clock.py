@@ -206,7 +206,7 @@ def visible(log, now: int) -> list[int]:
     """The records that readers see at a given time."""
     found = []
     for offset in range(log.next_offset):
-        segment = log.reader._open_holder(log.segments, offset, nowait=False)
+        segment = log.reader._open_segment_at(log.segments, offset, nowait=False)
         frames, _ = segment.read_frames(offset, offset + 1, PREFIX, now=now)
         found += [int(message.value) for message in messages(frames)]
     return found

@@ -23,7 +23,7 @@ from liftbridge.log.compaction_state import (
     MAX_POINTS,
     STATE_NAME,
     CleanPoint,
-    CleanState,
+    CompactionState,
     read_state,
     truncate_state,
     write_state,
@@ -175,7 +175,7 @@ def test_expired_record_removes_older_ones_of_its_key(tmp_path):
     log.close()
 
 
-def test_crash_does_not_restore_records_older_than_an_expired_one(tmp_path):
+def test_crash_does_not_restore_records_older_than_an_expired_one(tmp_path, monkeypatch):
     """Segments are replaced from the oldest to the newest."""
     records = [Entry(b"a", b"old"), Entry(b"a", b"new", expiry=HOUR), Entry(None, b"")]
     log = open_compacted(tmp_path, segment_max_bytes=1)
@@ -185,11 +185,11 @@ def test_crash_does_not_restore_records_older_than_an_expired_one(tmp_path):
     seen = []
     install = log.maintenance._install
 
-    def spy(old, new):
+    def spy(_, old, new):
         install(old, new)
         seen.append(offsets(log))
 
-    log.maintenance._install = spy
+    monkeypatch.setattr(type(log.maintenance), "_install", spy)
     compact(log)
     assert seen == [[1, 2, 3, 4, 5], [1, 3, 4, 5]]
     log.close()
@@ -361,7 +361,7 @@ def test_small_dirty_part_is_compacted_after_max_lag(tmp_path):
     assert log.next_offset == 12
     log.configure(LogOptions(compact=True, compact_max_lag_ns=2 * HOUR, compact_min_dirty_ratio=1))
     (tmp_path / STATE_NAME).unlink()
-    write_state(tmp_path, CleanState(10))
+    write_state(tmp_path, CompactionState(10))
     assert compact(log, now_ns=12 * HOUR - 1).bytes_read == 0
     assert compact(log, now_ns=12 * HOUR).clean_offset == 11
     log.close()
@@ -379,7 +379,7 @@ def test_records_below_min_lag_are_not_compacted(tmp_path):
 
 def test_compaction_continues_after_retention_passed_the_clean_offset(tmp_path):
     log = one_a_segment(tmp_path, *[Entry(b"%d" % n, b"") for n in range(10)])
-    write_state(tmp_path, CleanState(2))
+    write_state(tmp_path, CompactionState(2))
     log.configure(LogOptions(compact=True, segment_max_bytes=1, retention_max_messages=4))
     log.maintenance.retain(HOUR, 10)
     assert log.start_offset == 6
@@ -498,7 +498,7 @@ def test_records_that_may_depend_on_damage_remain(tmp_path):
     log = one_a_segment(
         tmp_path, *records, Entry(None, b""), tombstone_retention_ns=0, compact_min_dirty_ratio=0
     )
-    write_state(tmp_path, CleanState(2, (CleanPoint(2, 0, 1),)))
+    write_state(tmp_path, CompactionState(2, (CleanPoint(2, 0, 1),)))
     damage(segments(tmp_path)[0])
     did = compact(log, now_ns=3 * HOUR)
     assert did.records_removed == 0
@@ -510,27 +510,27 @@ def test_records_that_may_depend_on_damage_remain(tmp_path):
 
 
 def test_compaction_state_survives_restart(tmp_path):
-    assert read_state(tmp_path) == CleanState()
-    state = CleanState(7, (CleanPoint(3, -5, 1), CleanPoint(7, 9, 0)))
+    assert read_state(tmp_path) == CompactionState()
+    state = CompactionState(7, (CleanPoint(3, -5, 1), CleanPoint(7, 9, 0)))
     write_state(tmp_path, state)
     assert read_state(tmp_path) == state
 
 
 def test_damaged_compaction_state_is_ignored(tmp_path):
-    state = CleanState(7, (CleanPoint(7, 9, 0),))
+    state = CompactionState(7, (CleanPoint(7, 9, 0),))
     write_state(tmp_path, state)
     content = (tmp_path / STATE_NAME).read_bytes()
     for n in range(len(content)):
         (tmp_path / STATE_NAME).write_bytes(content[:n])
-        assert read_state(tmp_path) == CleanState()
+        assert read_state(tmp_path) == CompactionState()
         spoilt = bytearray(content)
         spoilt[n] ^= 1
         (tmp_path / STATE_NAME).write_bytes(spoilt)
-        assert read_state(tmp_path) == CleanState()
+        assert read_state(tmp_path) == CompactionState()
 
 
 def test_clean_points_without_tombstones_are_dropped():
-    state = CleanState()
+    state = CompactionState()
     for n in range(1, 11):
         state = state.after(CleanPoint(n, n * HOUR, 1), since_ns=(n - 5) * HOUR)
     assert [point.offset for point in state.points] == [6, 7, 8, 9, 10]
@@ -540,7 +540,7 @@ def test_clean_points_without_tombstones_are_dropped():
 
 
 def test_number_of_clean_points_is_limited():
-    state = CleanState()
+    state = CompactionState()
     for n in range(5 * MAX_POINTS):
         state = state.after(CleanPoint(n + 1, n, 1), since_ns=-1)
         assert len(state.points) <= MAX_POINTS
@@ -550,11 +550,11 @@ def test_number_of_clean_points_is_limited():
 
 
 def test_truncation_lowers_the_clean_offset(tmp_path):
-    write_state(tmp_path, CleanState(9, (CleanPoint(4, 1, 1), CleanPoint(9, 2, 1))))
+    write_state(tmp_path, CompactionState(9, (CleanPoint(4, 1, 1), CleanPoint(9, 2, 1))))
     truncate_state(tmp_path, 9)
     assert read_state(tmp_path).offset == 9
     truncate_state(tmp_path, 6)
-    assert read_state(tmp_path) == CleanState(6, (CleanPoint(4, 1, 1), CleanPoint(6, 2, 1)))
+    assert read_state(tmp_path) == CompactionState(6, (CleanPoint(4, 1, 1), CleanPoint(6, 2, 1)))
 
 
 def test_truncated_log_is_compacted_again(tmp_path):

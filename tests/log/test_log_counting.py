@@ -32,7 +32,7 @@ def test_log_without_gaps_is_counted_without_reading_it(tmp_path, monkeypatch):
     log = open_log(tmp_path, segment_max_bytes=300)
     for first in range(0, 40, 4):
         log.writer.append(numbered(first, 4))
-    monkeypatch.setattr(log.reader, "read_frames", None)
+    monkeypatch.setattr(type(log.reader), "read_frames", None)
     assert count_messages(log, 0, 40) == 40
     assert count_messages(log, 7, 33) == 26
     assert count_messages(log, 40, 40) == 0

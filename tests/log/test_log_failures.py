@@ -129,11 +129,11 @@ def test_sync_covers_only_records_before_its_start(tmp_path, monkeypatch):
     log.writer.append(numbered(0, 2))
     sync_files = log.writer._sync_files
 
-    def append_first(unsynced, active):
+    def append_first(_, unsynced, active):
         log.writer.append(numbered(log.next_offset, 1))
         sync_files(unsynced, active)
 
-    monkeypatch.setattr(log.writer, "_sync_files", append_first)
+    monkeypatch.setattr(type(log.writer), "_sync_files", append_first)
     assert log.writer.unsynced_bytes == log.size_bytes
     before = log.size_bytes
     assert log.writer.sync() == 2
@@ -169,11 +169,11 @@ def test_log_on_a_read_only_file_system_can_be_read(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=flags | os.ST_RDONLY))
     note_failed_write, active = log.writer._note_failed_write, log.segments.active
 
-    def as_read_only(segment, error):
+    def as_read_only(_, segment, error):
         error.errno = errno.EROFS
         note_failed_write(segment, error)
 
-    monkeypatch.setattr(log.writer, "_note_failed_write", as_read_only)
+    monkeypatch.setattr(type(log.writer), "_note_failed_write", as_read_only)
     with descriptor_replaced(active.fileno(), active.path, os.O_RDONLY):  # neither a write nor a cut works
         for _ in range(2):
             with pytest.raises(OSError) as caught:

@@ -9,6 +9,7 @@ from log_helpers import numbered, open_log
 from test_log_failures import descriptor_replaced
 
 from liftbridge.log import Flusher, LogFailedError
+from liftbridge.log import flusher as flusher_module
 from liftbridge.log.flusher import MAX_LOGS
 from liftbridge.log.open_files import OpenFiles
 from liftbridge.net.poller import POSSIBLE
@@ -115,7 +116,7 @@ async def test_every_requester_is_called_once(nursery, log):
 
 @pytest.mark.skipif(not POSSIBLE, reason="there is no poller, whose thread does it")
 async def test_a_single_file_is_synced_without_a_worker(nursery, log, monkeypatch):
-    monkeypatch.setattr(log.writer, "sync", None)
+    monkeypatch.setattr(flusher_module, "_sync_all", None)
     flusher, waiter = Flusher(), Waiter()
     await nursery.start(flusher.run)
     for n in range(5):
@@ -334,6 +335,7 @@ async def test_flush_of_many_logs_needs_a_worker_only_for_a_new_segment(nursery,
     for log in logs:
         log.writer.append(numbered(0, 3))
     logs[0].writer.roll(1)
+    in_workers, sync_all = [], flusher_module._sync_all
     with (
         monkeypatch.context() as patch,
         descriptor_replaced(logs[4].segments.active.fd, "/dev/null", os.O_RDWR),
@@ -341,9 +343,9 @@ async def test_flush_of_many_logs_needs_a_worker_only_for_a_new_segment(nursery,
         for log in logs:
             waiter = bad if log is logs[4] else good
             flusher.request(log.writer, waiter.done, waiter.failed)
-        for log in logs[1:]:
-            patch.setattr(log.writer, "sync", None)
+        patch.setattr(flusher_module, "_sync_all", lambda some: in_workers.extend(some) or sync_all(some))
         await flusher.drain()
+    assert in_workers == [logs[0].writer]
     assert (good.synced, good.errors, bad.synced) == ([3] * 11, [], [])
     assert [type(error) for error in bad.errors] == [LogFailedError]
     assert not logs[0].writer.unsynced

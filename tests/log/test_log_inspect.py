@@ -29,7 +29,7 @@ from liftbridge._log import crc32c
 from liftbridge.log import LogDamagedError, layout
 from liftbridge.log.inspect import Batch, Finding, Index, LogInspector, Segment
 from liftbridge.log.layout import FormatError, UnknownVersionError
-from liftbridge.log.segment_scan import File
+from liftbridge.log.segment_scan import BufferedFile
 
 texts = st.binary(max_size=30).map(lambda data: data.decode("latin-1"))
 records_of_a_batch = st.lists(
@@ -405,7 +405,7 @@ def test_invalid_swap_file_is_damage(tmp_path, base):
     _, items = inspect(tmp_path)
     finding = next(iter(of(Finding, items)))
     assert (finding.kind, finding.damage, finding.path) == ("swap", True, swap)
-    with pytest.raises(LogDamagedError, match="its header is not that"):
+    with pytest.raises(LogDamagedError, match="its header does not match"):
         open_log(tmp_path)
 
 
@@ -423,14 +423,14 @@ def test_invalid_compressed_body_is_reported(tmp_path, compression):
         body = bytearray(found.body)
         body[place] ^= 0xFF
         try:
-            opened = layout.open_body(found.header.attributes, found.header, bytes(body))
+            opened = layout.open_body(found.header, bytes(body))
             assert len(list(layout.parse_records(found.header, opened))) == 20
         except FormatError:
             refused += 1
     assert refused > len(found.body) // 2
     for size in range(len(found.body)):
         with pytest.raises(FormatError):
-            layout.open_body(found.header.attributes, found.header, found.body[:size])
+            layout.open_body(found.header, found.body[:size])
 
 
 # ---- what is wrong, and how it is named ----
@@ -590,7 +590,7 @@ def test_length_in_a_header_is_checked_before_allocation(tmp_path):
     head = layout.BATCH_MAGIC + (100 << 20).to_bytes(4, "little")
     path.write_bytes(head.ljust(500, b"\1"))
     read = []
-    with File(path, read.append) as file:
+    with BufferedFile(path, read.append) as file:
         with pytest.raises(FormatError, match="ends inside"):
             file.batch(0)
     assert sum(read) == 500

@@ -257,7 +257,7 @@ def serve(directory: Path, written: dict[int, Record]) -> Served:
         log = open_log(directory, **OPTIONS)
     except LogDamagedError as error:
         assert str(directory) in str(error)
-        assert re.search("its header (says|is not that)|the next file begins at", error.reason)
+        assert re.search("its header (says|does not match)|the next file begins at", error.reason)
         served.refused, served.damaged = error, True
         return served
     served.torn = log.truncated_bytes

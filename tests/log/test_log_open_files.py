@@ -14,7 +14,7 @@ from log_helpers import MEMORY, PREFIX, STREAM, messages, numbered, open_log, re
 
 from liftbridge.log import Keyring, Log, LogFailedError, LogOptions
 from liftbridge.log.encryption_keys import MasterKey
-from liftbridge.log.open_files import MAX_ASKED, open_files
+from liftbridge.log.open_files import MAX_EVICTION_ATTEMPTS, open_files
 
 LOGS = 50
 # As many partitions as one server is to carry, and about 3 KiB of memory each; few of them in the short form.
@@ -97,7 +97,7 @@ def test_reopened_logs_exceed_the_limit_by_at_most_half(tmp_path, few):
 def test_recently_used_logs_keep_their_descriptors(tmp_path, few):
     busy = [open_log(tmp_path / f"busy-{number}") for number in range(few - 1)]
     idle = []
-    for number in range(MAX_ASKED * 4):
+    for number in range(MAX_EVICTION_ATTEMPTS * 4):
         for log in busy:
             log.writer.append(numbered(number, 1))
             log.writer.sync()
@@ -196,9 +196,9 @@ def test_log_with_shortened_file_refuses_appends(tmp_path):
     path = segments(tmp_path)[0]
     whole = path.read_bytes()
     os.truncate(path, len(whole) - 1)
-    with pytest.raises(OSError, match="somebody else has written to it; restart the server"):
+    with pytest.raises(OSError, match="another process has changed it; restart the server"):
         log.writer.append(numbered(3, 1))
-    with pytest.raises(OSError, match="somebody else"):
+    with pytest.raises(OSError, match="another process"):
         log.reader.read_frames(0, 3, PREFIX)
     assert log.next_offset == 3
     path.write_bytes(whole)

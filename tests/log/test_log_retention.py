@@ -123,7 +123,7 @@ def test_reader_of_a_removed_segment_continues_at_the_log_start(tmp_path):
     assert not sealed.path.exists()
     assert numbers(messages(held.read_frames(0, 2, PREFIX)[0])) == [0, 1], "who holds it can still read it"
     # A read that looked up its segment before it was removed finds the file gone, and begins again.
-    assert log.reader._open_holder(before, 0, nowait=False) is None
+    assert log.reader._open_segment_at(before, 0, nowait=False) is None
     assert numbers(read_all(log)) == [6, 7, 8, 9]
     log.close()
 

@@ -289,9 +289,9 @@ def test_reader_with_an_outdated_view_restarts_on_the_new_one(tmp_path):
     compact(log)
     assert len(log.segments.sealed) < len(view.sealed)
     for sealed in view.sealed:
-        assert log.reader._open_holder(view, sealed.base_offset, nowait=False) is None
+        assert log.reader._open_segment_at(view, sealed.base_offset, nowait=False) is None
         with pytest.raises(BlockingIOError):
-            log.reader._open_holder(view, sealed.base_offset, nowait=True)
+            log.reader._open_segment_at(view, sealed.base_offset, nowait=True)
     log.close()
 
 
@@ -306,7 +306,7 @@ def test_reader_does_not_open_a_replaced_file(tmp_path, monkeypatch):
         yield from swap_steps(segment, end_offset)
         for sealed in view.sealed:
             open_segments.forget(sealed)
-        read = partial(log.reader._open_holder, view, 0, nowait=False)
+        read = partial(log.reader._open_segment_at, view, 0, nowait=False)
         reader = threading.Thread(target=lambda: opened.append(read()))
         reader.start()
         readers.append(reader)

@@ -93,5 +93,5 @@ def test_stop_ends_a_wait():
 
 
 def test_negative_rate_is_rejected():
-    with pytest.raises(ValueError, match="no rate"):
+    with pytest.raises(ValueError, match="not a valid rate"):
         Throttle(-1)

@@ -1,7 +1,7 @@
 """The commit log of a partition: segments, indexes, recovery, retention, compaction, group commit."""
 
 from liftbridge._log import BatchBuilder, CorruptBatchError, ReceivedBatches, differing, xxh64
-from liftbridge.log.compaction import Compacted
+from liftbridge.log.compaction import CompactionResult
 from liftbridge.log.encryption_keys import DamagedKeyError, Keyring, MissingKeyError
 from liftbridge.log.errors import (
     CleaningStoppedError,
@@ -31,7 +31,7 @@ __all__ = [
     "read_range",
     "RangeMismatchError",
     "Throttle",
-    "Compacted",
+    "CompactionResult",
     "BatchBuilder",
     "ReceivedBatches",
     "Flusher",

@@ -1,10 +1,10 @@
-"""Accepts the loss of damaged data. Only an operator decides this, never the server.
+"""Accepts the loss of damaged data. Only an operator makes this decision, never the server.
 
-A damaged log is served around its holes, and every read of a hole is an error. This continues until an
-operator decides that readers may skip the lost offsets, as they skip offsets that compaction has removed.
-Then each damaged segment is written again as a sparse one, with all its good batches unchanged. Its header
-has the range of offsets that it covers. The damaged file stays beside it as `<name>.damaged`, which no server
-reads.
+The server keeps serving the intact parts of a damaged log, and every read of a hole (a range of lost offsets)
+fails. An operator can decide that readers may skip the lost offsets, as they skip offsets that compaction has
+removed. Each damaged segment is then rewritten as a sparse segment with all of its intact batches, and its
+header records the range of offsets that it covers. The damaged file is kept as `<name>.damaged`, which no
+server reads.
 
 Invariants: no good record is lost. A crash leaves the old file or the new one, and repeating the repair
 completes it.
@@ -23,7 +23,7 @@ from liftbridge.log.files import replace_log_file
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import Damage, recover
-from liftbridge.log.segments import Codecs, SealedSegment, key_slots, pieces
+from liftbridge.log.segments import CodecSource, SealedSegment, key_slots, pieces
 from liftbridge.util.durable_files import sync_directory
 
 DAMAGED_SUFFIX = ".damaged"
@@ -31,30 +31,30 @@ DAMAGED_SUFFIX = ".damaged"
 
 @dataclass(frozen=True)
 class Repaired:
-    """A segment that was written again. The damaged file is kept."""
+    """A segment that was rewritten without its damaged parts. `kept` is the path of the damaged original."""
 
     path: Path
     kept: Path
     damage: tuple[Damage, ...]
 
 
-def repair(directory: Path, stream_id: uuid.UUID, partition: int, codecs: Codecs) -> list[Repaired]:
-    """Give up the damaged parts of a log that no server has open. Blocks.
+def repair(directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecSource) -> list[Repaired]:
+    """Drop the damaged parts of a log that no server has open. Blocks.
 
-    Reads the whole log. Returns the segments that were written again. Raises the errors of `recover`, and
-    OSError if there is no space for the new files.
+    Reads the whole log. Returns the segments that were rewritten. Raises the errors of `recover`, and OSError
+    if there is no space for the new files.
     """
     found = recover(directory, stream_id, partition, codecs, deep=True)
     repaired = []
     for sealed in found.sealed:
         if sealed.damaged:
             damage = tuple(each for each in found.damage if each.path == sealed.path)
-            kept = _write_anew(sealed, stream_id, partition)
+            kept = _rewrite_as_sparse(sealed, stream_id, partition)
             repaired.append(Repaired(sealed.path, kept, damage))
     return repaired
 
 
-def _write_anew(sealed: SealedSegment, stream_id: uuid.UUID, partition: int) -> Path:
+def _rewrite_as_sparse(sealed: SealedSegment, stream_id: uuid.UUID, partition: int) -> Path:
     """Replace a segment by a sparse one with its undamaged batches. Returns the path of the old file."""
     segment = sealed.open(believe_index=False)
     slots = key_slots(segment)

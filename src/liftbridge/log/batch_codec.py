@@ -1,4 +1,4 @@
-"""Compresses and encrypts the body of a batch for the disk, and reverses this.
+"""Compresses and encrypts the body of a batch for storage, and decodes it again for reads.
 
 A codec belongs to one segment and works on whole batches, so its overhead occurs per batch and not per
 message. On disk:
@@ -12,20 +12,19 @@ Nonces are random. A nonce that is derived from the offset could repeat, because
 written again at the same offset. With a data key per segment, a segment cannot contain the 2^32 batches up to
 which random nonces are safe.
 
-The header is not encrypted, because recovery and replication work without keys. The part of it that says
-where the records belong and how to read them is authenticated with the body, as associated data,
-little-endian:
+The header is not encrypted, because recovery and replication work without keys. The header fields that locate
+and describe the records are authenticated with the body as associated data, little-endian:
 
     16s UUID of the stream | u32 partition | i64 base offset | u64 epoch | u16 attributes | u32 count |
     u32 last delta | i64 base timestamp | i64 max timestamp | u32 length of the records
 
 Invariants:
 
-- The result of `decode` has the length that the header says. For an encrypted batch it is exactly what
-  `encode` got.
+- The result of `decode` has the length that the header says. For an encrypted batch, the result is exactly
+  the input of `encode`.
 - An encrypted body is authenticated as a whole before it is decompressed.
 - Decompression never uses more memory than the length in the header, which is limited.
-- A segment with a data key returns no unencrypted batches. Otherwise somebody could forge one.
+- A segment with a data key returns no unencrypted batches. Otherwise an attacker could forge one.
 - Several threads may use a codec at once.
 """
 
@@ -50,24 +49,22 @@ MAX_RAW_LENGTH = 128 << 20  # bytes of records in a batch, as in native/shared/b
 
 NONCE_BYTES = 12
 TAG_BYTES = 16
-# On messages of JSON in batches of 256 KiB, level 3 took 1.7 times as long and saved nothing over level 1.
+# On JSON messages in batches of 256 KiB, level 3 took 1.7 times as long and saved nothing over level 1.
 _ZSTD_LEVEL = 1
-_LZ4_MAX_RATIO = 255  # an LZ4 block cannot be smaller
+_LZ4_MAX_RATIO = 255  # the best compression ratio that LZ4 can reach
 
 _ASSOCIATED = struct.Struct("<16sIqQHIIqqI")
 
 
 class BatchCodec:
-    """Compresses, encrypts and opens the batches of one segment.
+    """The codec that compresses, encrypts and decodes the batches of one segment.
 
     Arguments:
-        stream_id, partition: the partition of the segment.
         compression: one of `COMPRESSIONS`, for new batches. The attributes of an existing batch say how it is
             stored.
         data_key: 32 bytes, or None for a segment that is not encrypted.
 
     Attributes:
-        encrypted: whether there is a data key.
         encodes: whether new batches are compressed or encrypted.
 
     Raises ValueError if there is no such compression, or if the key has another length.
@@ -106,22 +103,17 @@ class BatchCodec:
         base_timestamp: int,
         max_timestamp: int,
     ) -> tuple[int, bytes]:
-        """Compress and encrypt records. Returns the new attributes of the batch, and its body.
+        """Compress and encrypt non-empty `records`. Return the new attributes of the batch, and its body.
 
-        Arguments:
-            records: the records, not empty.
-            attributes: those of the batch, without a codec and not encrypted.
-            base_offset, epoch, count, last_delta, base_timestamp, max_timestamp: as in the header. Times are
-                in ns since the epoch.
-
-        Raises ValueError if the batch is encoded already, or if the records are too long.
+        The keyword arguments are the fields of the batch header. Raises ValueError if `attributes` says that
+        the batch is already encoded, or if the records are too long.
         """
         if attributes & (CODEC_BITS | ENCRYPTED):
             raise ValueError(f"a batch with attributes {attributes:#x} is encoded already")
         body: bytes | memoryview = memoryview(records)
         raw_length = len(body)
         if raw_length > MAX_RAW_LENGTH:
-            raise ValueError(f"a batch has {raw_length} bytes of records; {MAX_RAW_LENGTH} are the most")
+            raise ValueError(f"a batch has {raw_length} bytes of records; the limit is {MAX_RAW_LENGTH}")
         if self._compress is not None:
             packed = self._compress(body)
             if len(packed) < raw_length:
@@ -148,18 +140,13 @@ class BatchCodec:
         max_timestamp: int,
         raw_length: int,
     ) -> bytes:
-        """Return the records of a batch.
+        """Decrypt and decompress a stored body, and return the records of the batch.
 
-        Arguments:
-            body: the stored body.
-            raw_length: the length of the records in bytes, as in the header.
-            attributes, base_offset, epoch, count, last_delta, base_timestamp, max_timestamp: as in the
-                header.
-
-        Raises ValueError with the reason if `encode` did not return this body for these values.
+        The keyword arguments are the fields of the batch header. Raises ValueError with the reason if
+        `encode` did not produce this body for these fields.
         """
         if not 0 <= raw_length <= MAX_RAW_LENGTH:
-            raise ValueError(f"its records would have {raw_length} bytes; {MAX_RAW_LENGTH} are the most")
+            raise ValueError(f"its records would have {raw_length} bytes; the limit is {MAX_RAW_LENGTH}")
         stored: bytes | memoryview = memoryview(body)
         if attributes & ENCRYPTED:
             place = (base_offset, epoch, attributes, count, last_delta, base_timestamp, max_timestamp)
@@ -173,7 +160,7 @@ class BatchCodec:
         decompress = _DECOMPRESSORS[codec]
         records = bytes(stored) if decompress is None else decompress(stored, raw_length)
         if len(records) != raw_length:
-            raise ValueError(f"its records have {len(records)} bytes, and its header tells of {raw_length}")
+            raise ValueError(f"its records have {len(records)} bytes, and its header declares {raw_length}")
         return records
 
     def _decrypted(self, body: bytes | memoryview, associated: bytes) -> bytes:
@@ -213,19 +200,19 @@ def _lz4_decompress(body: bytes | memoryview, raw_length: int) -> bytes:
 
     if raw_length > _LZ4_MAX_RATIO * len(body):
         raise ValueError(f"{len(body)} bytes of LZ4 cannot hold {raw_length} bytes of records")
-    # Only with our own buffer, the library returns the real number of bytes.
+    # The library returns the actual number of bytes only when it decompresses into our own buffer.
     records = bytearray(raw_length)
     try:
         length = cramjam.lz4.decompress_block_into(body, records)
     except cramjam.DecompressionError:
-        raise ValueError(f"it is no LZ4 block of {raw_length} bytes") from None
+        raise ValueError(f"it is not an LZ4 block of {raw_length} bytes") from None
     if length != raw_length:
-        raise ValueError(f"it is an LZ4 block of {length} bytes, and its header tells of {raw_length}")
+        raise ValueError(f"it is an LZ4 block of {length} bytes, and its header declares {raw_length}")
     return bytes(records)
 
 
-class _Zstd(threading.local):
-    """The contexts of one thread. Threads cannot share them, and creating them is slow."""
+class _ZstdContexts(threading.local):
+    """The Zstandard contexts of one thread. Threads cannot share contexts, and creating one is slow."""
 
     def __init__(self) -> None:
         import zstandard
@@ -234,14 +221,14 @@ class _Zstd(threading.local):
         self.decompressor = zstandard.ZstdDecompressor()
 
 
-_zstd: _Zstd | None = None
+_zstd: _ZstdContexts | None = None
 
 
-def _contexts() -> _Zstd:
+def _contexts() -> _ZstdContexts:
     global _zstd
     if _zstd is None:
         # If two threads do this at the same time, one of the objects is not used.
-        _zstd = _Zstd()
+        _zstd = _ZstdContexts()
     return _zstd
 
 
@@ -254,17 +241,17 @@ def _zstd_decompress(body: bytes | memoryview, raw_length: int) -> bytes:
 
     contexts = _contexts()
     try:
-        # The library allocates the size in the frame, so check it first.
+        # The library allocates as much memory as the frame declares, so check that size first.
         stated = zstandard.frame_content_size(body)
         if stated != raw_length:
             raise ValueError(
-                "it is a Zstandard frame that does not tell its size"
+                "it is a Zstandard frame that does not declare its size"
                 if stated < 0
-                else f"it is a Zstandard frame of {stated} bytes, and its header tells of {raw_length}"
+                else f"it is a Zstandard frame of {stated} bytes, and its header declares {raw_length}"
             )
         return contexts.decompressor.decompress(body, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise ValueError(f"it is no Zstandard frame of {raw_length} bytes: {error}") from None
+        raise ValueError(f"it is not a Zstandard frame of {raw_length} bytes: {error}") from None
 
 
 # By codec number.

@@ -1,18 +1,18 @@
-"""Records in which periods the clock of this machine was wrong, and by how much.
+"""Records the periods in which this machine's clock was wrong, and by how much.
 
-A record has the time of the clock when it was stored, and keeps it. If a clock that was slow is corrected,
-older records look older than they are, and retention would remove them too early. So each jump of the clock
-is stored as an error: between two readings, the clock was slow by a certain amount, compared with now.
-Everything that depends on the age of records asks this module for the meaning of a timestamp. It does not
-matter which of the two clocks was right, only how much time has passed.
+A record keeps the timestamp that it got when it was stored. When a slow clock is corrected, older records
+appear older than they are, and retention would remove them too early. Each clock jump is therefore recorded
+as a `ClockError`: between two readings, the clock was slow by a certain amount relative to the current clock.
+All code that depends on the age of records uses this module to correct timestamps. Only the elapsed time
+matters, not which of the two clocks was right.
 
-Some errors are certain, because the server has observed the jump, or the machine has continued to run. Others
-are only possible: while the machine was off, its clock may have been corrected, or the time may have passed.
-Nothing is removed because of time that may not have passed. But a record with a time to live is not shown for
-longer because of it.
+An error is certain if the server observed the jump or the machine kept running. Otherwise it is only
+possible: while the machine was off, its clock may have been corrected, or the time may really have passed.
+Retention never removes a record because of time that may not have passed. However, a possible error does not
+extend a record's time to live.
 
-Invariant: a timestamp with two possible meanings has the later one. An error costs disk space for a while,
-and never a message.
+Invariant: an ambiguous timestamp is interpreted as the later time. A clock error may cost disk space for a
+while, but never a message.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _NEVER = (1 << 63) - 1
 
 @dataclass(frozen=True)
 class ClockError:
-    """The clock was `behind` by so many ns, or fast if negative, while it showed `first` to `last`."""
+    """A period in which the clock, reading `first` to `last`, was `behind` ns slow (fast if negative)."""
 
     first: int
     last: int
@@ -37,13 +37,13 @@ class ClockError:
 
 @dataclass(frozen=True)
 class ClockHistory:
-    """All errors, the oldest first. The clock has not jumped since it showed the time `since`."""
+    """All known clock errors, oldest first. The clock has not jumped since it read `since`."""
 
     since: int = 0
     errors: tuple[ClockError, ...] = ()
 
     def after_jump(self, last: int, by: int, *, certain: bool = True) -> ClockHistory:
-        """Return the history after a jump by so many ns from `last`, the last time that the clock showed."""
+        """Return the history after the clock jumped `by` ns from `last`, its last reading before the jump."""
         moved = [
             ClockError(each.first, each.last, each.behind + by, each.certain and certain)
             for each in self.errors
@@ -51,20 +51,20 @@ class ClockHistory:
         errors = [*moved, ClockError(self.since, last, by, certain)]
         errors = [each for each in errors if abs(each.behind) > CLOCK_TOLERANCE_NS]
         while len(errors) > MAX_CLOCK_ERRORS:
-            errors[:2] = [_both(*errors[:2])]
+            errors[:2] = [_merge_errors(*errors[:2])]
         return ClockHistory(last + by, tuple(errors))
 
     def smallest_since(self, time_ns: int) -> int:
-        """Return the smallest timestamp of records that may be as new as a time of the corrected clock."""
-        told = time_ns
+        """Return the smallest timestamp that a record stored at or after the corrected `time_ns` can have."""
+        smallest = time_ns
         for each in self.errors:
             if each.behind > 0 and time_ns - each.behind <= each.last:
-                told = min(told, max(each.first, time_ns - each.behind))
-        return told
+                smallest = min(smallest, max(each.first, time_ns - each.behind))
+        return smallest
 
 
-def _both(one: ClockError, other: ClockError) -> ClockError:
-    """Combine two errors so that no record seems older than by either of them."""
+def _merge_errors(one: ClockError, other: ClockError) -> ClockError:
+    """Merge two errors so that no record appears older than it would under either one."""
     return ClockError(
         min(one.first, other.first),
         max(one.last, other.last),
@@ -74,7 +74,7 @@ def _both(one: ClockError, other: ClockError) -> ClockError:
 
 
 class MachineClock:
-    """The history that all logs of the process use."""
+    """The clock history that all logs of the process use to correct timestamps."""
 
     def __init__(self) -> None:
         self.history = ClockHistory()
@@ -86,7 +86,7 @@ class MachineClock:
         set_clock_errors(ClockErrors(_triples(each for each in history.errors if each.certain)))
 
     def corrected(self, time_ns: int) -> int:
-        """Return the latest time that a timestamp may mean."""
+        """Return the latest real time that a stored timestamp can stand for."""
         return self._errors.stored(time_ns, _NEVER)
 
 
@@ -94,5 +94,5 @@ def _triples(errors: Iterable[ClockError]) -> list[tuple[int, int, int]]:
     return [(each.first, each.last, each.behind) for each in errors]
 
 
-# One for the process, because the clock is the machine's.
+# All logs share one instance, because they share the machine's clock.
 machine_clock = MachineClock()

@@ -1,11 +1,11 @@
-"""Compaction by key: keeps the last record of every key, and removes the records that nobody needs.
+"""Compaction by key: keeps the latest record of every key and removes the records that it supersedes.
 
-A run works on the sealed segments of one log. The part below the clean offset was compacted before: no key
-has two records there. The rest is the dirty part. It ends at the high watermark, at the active segment, at
-records that are too recent, or where the map of keys is full, and then the next run continues. The run first
-reads the dirty part to find the last offset of every key. Then it reads all segments up to the end of the
-dirty part, to find out what would remain of each. Finally it rewrites those that lose records, or that fit
-together into one file.
+A run works on the sealed segments of one log. The clean part, below the clean offset, was compacted before
+and has at most one record per key. The rest is the dirty part, which ends at the high watermark, at the
+active segment, at records that are too recent, or where the key map fills up; the next run continues from
+there. A run makes three passes. It reads the dirty part to find the last offset of every key, measures how
+much would remain of each segment up to the end of the dirty part, and finally rewrites the segments that lose
+records or fit together into one file.
 
 Keys are compared by 128 bits of hashes (`native/log/compact.h`). Records without a key, or with an empty one,
 stay. If the options allow it, a record with a key and without a value is a tombstone, which deletes its key.
@@ -15,8 +15,8 @@ otherwise reappear.
 
 The remaining records keep their offset, epoch, timestamp and bytes. They are copied unchanged into a batch
 with the offsets and the epoch of the old one. An empty batch is removed, but the first batch of an epoch
-leaves a control batch, so that the start of the epoch stays known. Compressed or encrypted bodies are opened
-with the codec of their segment, and sealed with that of the new one.
+leaves a control batch, so that the start of the epoch stays known. Compressed or encrypted bodies are decoded
+with the codec of the old segment and encoded with the codec of the new one.
 
 An erasure (`erasure.py`) writes a segment in the same way. It leaves a gap in the place of an empty batch.
 
@@ -27,8 +27,8 @@ Invariants:
 - Segments are replaced in the order of their offsets, and each replacement is durable before the next
   (`segment_swap.py`). So after a crash, an older record of a key never remains without the newer, expired
   one.
-- A damaged segment is not changed, and neither is what may depend on it. Tombstones and expired records after
-  it stay, because the damage may hide older records of their keys.
+- A damaged segment is not changed, and tombstones and expired records after it are kept, because the damage
+  may hide older records of their keys.
 - All checksums in a new file are verified before it replaces the old ones.
 """
 
@@ -36,39 +36,38 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from liftbridge._log import CompactionKeys, CompactionOutput, CompactionWalk, CorruptBatchError, Segment
 from liftbridge.log.clock import machine_clock
-from liftbridge.log.compaction_state import CleanPoint, CleanState, read_state, write_state
+from liftbridge.log.compaction_state import CleanPoint, CompactionState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import LogOptions
 from liftbridge.log.segment_swap import cleaned_path
-from liftbridge.log.segments import Before, SealedSegment
+from liftbridge.log.segments import PrecedingBatch, SealedSegment
 from liftbridge.log.state import LogState
 from liftbridge.log.throttle import Throttle
 from liftbridge.util.durable_files import write_all
 
-_NO_TIME = -1  # before all clean points
+_NO_TIME = -1  # earlier than the time of any `CleanPoint`
 _MAX_RANGE = (1 << 32) - 1  # offsets in a segment; its index counts them in 32 bits
-# A new file is synced after so many bytes. One long sync at its end would delay the syncs of all logs.
+# Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
 _SYNC_BYTES = 16 << 20
 
 
 @dataclass(frozen=True)
-class Compacted:
-    """What a run did.
+class CompactionResult:
+    """The result of a compaction run.
 
     Arguments:
-        bytes_read, bytes_written: bytes of batches. Those that were read three times count three times.
-        records_removed: the number of removed records.
+        bytes_read, bytes_written: batch bytes, summed over all passes.
         segments_before, segments_after: the number of sealed segments.
         clean_offset: below it, no key has two records.
-        unfinished: the map of keys was full, and the next run continues after the clean offset.
+        unfinished: the key map was full, and the next run continues after the clean offset.
         damaged: the first offsets of damaged segments.
     """
 
@@ -83,29 +82,27 @@ class Compacted:
 
 
 @dataclass(frozen=True)
-class _Measured:
-    """A segment, the batch before it, and what would remain of it. It is not `readable` if it is damaged."""
+class _MeasuredSegment:
+    """A segment, the batch before it, and the size it would have after compaction."""
 
     sealed: SealedSegment
-    before: Before
+    before: PrecedingBatch
     bytes: int
     removed: int = 0
     tombstones: int = 0
-    readable: bool = True
+    readable: bool = True  # False for a damaged segment
 
 
 @dataclass
 class Compaction:
-    """One run over a log. Meanwhile nobody else replaces or removes its segments.
+    """One compaction run over a log. No other code may replace or remove segments during the run.
 
     Arguments:
-        log: the log.
-        options: its options. They do not change during the run.
+        options: a snapshot of the log's options.
         sealed: the sealed segments, from the first on, all of them on disk.
-        throttle: limits the rate of reads and writes.
         check_usable: raises LogError if the log was closed or has failed.
         offset_at_or_after: finds the first offset that is not older than a time (ns since the epoch).
-        replace: installs a `.cleaned` file, and its segment replaces the old ones for readers.
+        replace: installs a `.cleaned` file in place of the old segments, on disk and for readers.
     """
 
     log: LogState
@@ -120,21 +117,17 @@ class Compaction:
     full: bool = False  # the map had no room for all keys
     damaged: set[int] = field(default_factory=set)  # the first offsets of damaged segments
 
-    def run(self, now_ns: int, limit_offset: int, *, go_on: bool = False) -> Compacted:
-        """Compact if it is worth it. Blocks.
+    def run(self, now_ns: int, limit_offset: int, *, go_on: bool = False) -> CompactionResult:
+        """Compact the offsets below `limit_offset` if the log is dirty enough. Blocks.
 
-        Arguments:
-            now_ns: the time, ns since the epoch.
-            limit_offset: nothing at or above this offset is removed.
-            go_on: the last run was not finished, so compact in any case.
-
-        Raises CleaningStoppedError; OSError if the disk is full or fails, and LogError if the log was closed
-        or has failed. The log may be compacted in part then.
+        `go_on` means that the last run was unfinished, and forces compaction. Raises CleaningStoppedError,
+        OSError if the disk is full or fails, and LogError if the log was closed or has failed. The log may be
+        partly compacted after an error.
         """
         since_ns = _NO_TIME
         if self.options.tombstones:
-            told = machine_clock.history.smallest_since(now_ns - self.options.tombstone_retention_ns + 1)
-            since_ns = told - 1
+            smallest = machine_clock.history.smallest_since(now_ns - self.options.tombstone_retention_ns + 1)
+            since_ns = smallest - 1
         state = read_state(self.log.directory)
         clean = self._clean_offset(state)
         limit = self._limit(now_ns, limit_offset)
@@ -142,7 +135,7 @@ class Compaction:
         dirty = (go_on and clean < limit) or self._is_dirty(clean, limit, now_ns)
         if not self.options.compact or not (tombstones_due or dirty):
             return self._result(clean, 0, 0)
-        keys, limit = self._note_keys(clean, limit)
+        keys, limit = self._build_key_map(clean, limit)
         if limit <= clean:
             if not tombstones_due:
                 return self._result(clean, 0, 0)  # the dirty part begins with damage
@@ -160,19 +153,19 @@ class Compaction:
         return self._result(reached, removed, merged, unfinished=self.full and reached > clean)
 
     def erase(self, sealed: SealedSegment, offsets: Sequence[int], now_ns: int) -> None:
-        """Write a segment without holes again, without the records that it has at these offsets. Blocks.
+        """Rewrite an undamaged segment without the records at `offsets`, all of which it contains. Blocks.
 
         Raises CorruptBatchError, and the errors of `run`.
         """
         keys = CompactionKeys(self.options.compact_memory_bytes, 0, os.urandom(16))
         keys.erase(offsets)
         at = self.sealed.index(sealed)
-        before = Before.of(self.sealed[at - 1].summary) if at else Before()
-        self._rewrite([_Measured(sealed, before, sealed.size, len(offsets))], keys, now_ns)
+        before = PrecedingBatch.of(self.sealed[at - 1].summary) if at else PrecedingBatch()
+        self._rewrite([_MeasuredSegment(sealed, before, sealed.size, len(offsets))], keys, now_ns)
 
-    def _result(self, clean: int, removed: int, merged: int, *, unfinished: bool = False) -> Compacted:
+    def _result(self, clean: int, removed: int, merged: int, *, unfinished: bool = False) -> CompactionResult:
         count = len(self.sealed)
-        return Compacted(
+        return CompactionResult(
             self.bytes_read,
             self.bytes_written,
             removed,
@@ -184,7 +177,7 @@ class Compaction:
         )
 
     def _spend(self, read: int, written: int = 0) -> None:
-        """Count bytes, and wait until the throttle allows more."""
+        """Count the bytes read and written, and wait until the throttle allows more I/O."""
         self.bytes_read += read
         self.bytes_written += written
         self.throttle.take(read + written)
@@ -192,7 +185,7 @@ class Compaction:
 
     # ---- whether to compact ----
 
-    def _clean_offset(self, state: CleanState) -> int:
+    def _clean_offset(self, state: CompactionState) -> int:
         if not self.sealed:
             return state.offset
         return min(max(state.offset, self.sealed[0].base_offset), self.sealed[-1].next_offset)
@@ -218,7 +211,7 @@ class Compaction:
         return lag > 0 and self._offset_since(now_ns - lag + 1) > clean
 
     def _bytes_between(self, first: int, limit: int) -> int:
-        """Return the bytes of batches with these offsets, estimated where a segment is only partly inside."""
+        """Return the batch bytes in a range of offsets, estimating the share of partly covered segments."""
         total = 0
         for sealed in self.sealed:
             part = min(limit, sealed.next_offset) - max(first, sealed.base_offset)
@@ -228,8 +221,8 @@ class Compaction:
 
     # ---- what to remove ----
 
-    def _note_keys(self, clean: int, limit: int) -> tuple[CompactionKeys, int]:
-        """Return the keys of the dirty part, and the offset up to which they are complete."""
+    def _build_key_map(self, clean: int, limit: int) -> tuple[CompactionKeys, int]:
+        """Return the key map of the dirty part, and the offset up to which the map is complete."""
         dirty = [
             each for each in self.sealed if each.next_offset > clean and each.base_offset < limit > clean
         ]
@@ -238,16 +231,16 @@ class Compaction:
         for sealed in dirty:
             segment = self._open(sealed)
             if segment is None:
-                return self._note_keys(clean, max(sealed.base_offset, clean))
+                return self._build_key_map(clean, max(sealed.base_offset, clean))
             known = min(limit, segment.holes[0][0]) if segment.holes else limit
             walk = CompactionWalk(segment, 0, clean)
             try:
                 while not walk.done:
                     self._spend(walk.note(keys, clean, known))
             except CorruptBatchError:
-                # The map may have keys of the damaged part. A new one ends before it.
+                # The map may contain keys from the damaged part, so build a new map that ends before it.
                 self.damaged.add(sealed.base_offset)
-                return self._note_keys(clean, max(walk.next_offset, clean))
+                return self._build_key_map(clean, max(walk.next_offset, clean))
             self.full = 0 <= walk.stopped < known
             if walk.stopped >= 0 or segment.holes:
                 return keys, walk.stopped if walk.stopped >= 0 else known
@@ -255,10 +248,10 @@ class Compaction:
 
     def _measure(
         self, keys: CompactionKeys, clean: int, limit: int, tombstones_below: int, now_ns: int
-    ) -> list[_Measured]:
-        """Set the rules of removal, and return what would remain of each segment below the limit."""
+    ) -> list[_MeasuredSegment]:
+        """Set the removal rules on `keys`, and measure what would remain of each segment below `limit`."""
         measured = []
-        before = Before()
+        before = PrecedingBatch()
         undamaged = limit
         for sealed in self.sealed:
             if sealed.base_offset >= limit:
@@ -274,7 +267,7 @@ class Compaction:
             if not found.readable:
                 undamaged = min(undamaged, sealed.base_offset)
             measured.append(found)
-            before = Before.of(sealed.summary)
+            before = PrecedingBatch.of(sealed.summary)
         return measured
 
     def _open(self, sealed: SealedSegment) -> Segment | None:
@@ -288,48 +281,45 @@ class Compaction:
             self.damaged.add(sealed.base_offset)
         return segment
 
-    def _measure_one(self, keys: CompactionKeys, sealed: SealedSegment, before: Before) -> _Measured:
+    def _measure_one(
+        self, keys: CompactionKeys, sealed: SealedSegment, before: PrecedingBatch
+    ) -> _MeasuredSegment:
         segment = self._open(sealed)
         if segment is None or segment.holes:
-            return _Measured(sealed, before, sealed.size, readable=False)
+            return _MeasuredSegment(sealed, before, sealed.size, readable=False)
         walk = CompactionWalk(segment, before.last_epoch)
         try:
             while not walk.done:
                 self._spend(walk.measure(keys))
         except CorruptBatchError:
             self.damaged.add(sealed.base_offset)
-            return _Measured(sealed, before, sealed.size, readable=False)
-        return _Measured(sealed, before, walk.kept_bytes, walk.removed, walk.kept_tombstones)
+            return _MeasuredSegment(sealed, before, sealed.size, readable=False)
+        return _MeasuredSegment(sealed, before, walk.kept_bytes, walk.removed, walk.kept_tombstones)
 
-    def _groups(self, measured: Sequence[_Measured]) -> Iterator[Sequence[_Measured]]:
-        """Yield groups of neighbours to merge, and segments that lose records. The others stay.
+    def _groups(self, measured: Sequence[_MeasuredSegment]) -> list[list[_MeasuredSegment]]:
+        """Return the groups of adjacent segments to rewrite: those that can be merged or lose records.
 
-        A segment that loses nothing and is at least half full is not merged. Otherwise it would be written
-        again whenever new segments come.
+        A segment that loses nothing and is at least half full is not merged. Otherwise it would be rewritten
+        whenever new segments are sealed.
         """
-        group: list[_Measured] = []
+        groups: list[list[_MeasuredSegment]] = [[]]
         for each in measured:
             settled = not each.readable or (not each.removed and 2 * each.bytes >= self.options.segment_bytes)
-            if group and (settled or not self._fits(group, each)):
-                yield from self._worthwhile(group)
-                group = []
+            if groups[-1] and (settled or not self._fits(groups[-1], each)):
+                groups.append([])
             if not settled:
-                group.append(each)
-        yield from self._worthwhile(group)
+                groups[-1].append(each)
+        return [group for group in groups if len(group) > 1 or (group and group[0].removed)]
 
-    def _fits(self, group: Sequence[_Measured], more: _Measured) -> bool:
+    def _fits(self, group: Sequence[_MeasuredSegment], more: _MeasuredSegment) -> bool:
         size = sum(each.bytes for each in group) + more.bytes
         width = more.sealed.next_offset - group[0].sealed.base_offset
         return size <= self.options.segment_bytes and width <= _MAX_RANGE
 
-    def _worthwhile(self, group: Sequence[_Measured]) -> Iterator[Sequence[_Measured]]:
-        if len(group) > 1 or (group and group[0].removed):
-            yield group
-
     # ---- writing ----
 
-    def _rewrite(self, group: Sequence[_Measured], keys: CompactionKeys, now_ns: int) -> None:
-        """Write what remains of neighbours into one file, and replace them by it."""
+    def _rewrite(self, group: Sequence[_MeasuredSegment], keys: CompactionKeys, now_ns: int) -> None:
+        """Write the surviving records of adjacent segments into one file, which replaces those segments."""
         path = segment_path(self.log.directory, group[0].sealed.base_offset)
         cleaned = cleaned_path(path)
         cleaned.unlink(missing_ok=True)
@@ -346,7 +336,7 @@ class Compaction:
         self.log.try_write_index(segment)
 
     def _write(
-        self, path: Path, cleaned: Path, group: Sequence[_Measured], keys: CompactionKeys, now_ns: int
+        self, path: Path, cleaned: Path, group: Sequence[_MeasuredSegment], keys: CompactionKeys, now_ns: int
     ) -> Segment:
         """Write and sync the file `cleaned`. Returns its segment, which has the final path already."""
         base_offset, end_offset = group[0].sealed.base_offset, group[-1].sealed.next_offset

@@ -1,8 +1,8 @@
-"""Remembers how far a log is compacted, and since when.
+"""Stores how far a log has been compacted, and when.
 
-Below the clean offset, no key has more than one record. After each run, the offset moves up, and the time is
-recorded. The age of a tombstone counts from that time, because only then no older record of its key is left
-that could reappear without it.
+Below the clean offset, no key has more than one record. Each run advances the clean offset and records the
+time. A tombstone's age counts from that time, because only from then on can removing the tombstone not bring
+back an older record of its key.
 
 The file `compaction` in the log's directory, little-endian:
 
@@ -37,7 +37,10 @@ _CHECKSUM = struct.Struct("<I")
 
 @dataclass(frozen=True)
 class CleanPoint:
-    """At `time_ns`, the log was clean below `offset`. `tombstones` of them became clean in this run."""
+    """A compaction checkpoint: at `time_ns`, the log was compacted below `offset`.
+
+    `tombstones` is the number of tombstones that entered the clean part in that run.
+    """
 
     offset: int
     time_ns: int
@@ -45,23 +48,23 @@ class CleanPoint:
 
 
 @dataclass(frozen=True)
-class CleanState:
-    """The clean offset, and the points that are still needed for tombstones, the oldest first."""
+class CompactionState:
+    """The clean offset of a log, and the checkpoints still needed to age tombstones, oldest first."""
 
     offset: int = 0
     points: tuple[CleanPoint, ...] = ()
 
     def tombstones_below(self, since_ns: int) -> int:
-        """Return the offset below which tombstones have been clean since a time (ns)."""
+        """Return the offset below which the log was already compacted at `since_ns`."""
         return max((point.offset for point in self.points if point.time_ns <= since_ns), default=0)
 
     def has_tombstones(self, since_ns: int) -> bool:
-        """Return whether there may be a tombstone that has been clean since a time (ns)."""
+        """Return whether the part that was already compacted at `since_ns` may contain tombstones."""
         below = self.tombstones_below(since_ns)
         return any(point.tombstones and point.offset <= below for point in self.points)
 
-    def after(self, point: CleanPoint, since_ns: int) -> CleanState:
-        """Return the state after a run that has removed the tombstones that were clean since a time (ns)."""
+    def after(self, point: CleanPoint, since_ns: int) -> CompactionState:
+        """Return the state after a run that removed the tombstones of the part compacted by `since_ns`."""
         below = self.tombstones_below(since_ns)
         points = [each for each in self.points if each.offset > below]
         if len(points) >= MAX_POINTS:
@@ -70,37 +73,39 @@ class CleanState:
                 replace(second, tombstones=first.tombstones + second.tombstones)
                 for first, second in zip(points[::2], points[1::2], strict=True)
             ]
-        return CleanState(point.offset, (*points, point))
+        return CompactionState(point.offset, (*points, point))
 
-    def truncated(self, offset: int) -> CleanState:
+    def truncated(self, offset: int) -> CompactionState:
         points = tuple(replace(point, offset=min(point.offset, offset)) for point in self.points)
-        return CleanState(min(self.offset, offset), points)
+        return CompactionState(min(self.offset, offset), points)
 
 
-def read_state(directory: Path) -> CleanState:
+def read_state(directory: Path) -> CompactionState:
     """Return the state of a log. It is empty if the file is missing or damaged. Raises OSError."""
     try:
         content = (directory / STATE_NAME).read_bytes()
     except FileNotFoundError:
-        return CleanState()
+        return CompactionState()
     body, checksum = content[: -_CHECKSUM.size], content[-_CHECKSUM.size :]
     if len(body) < _HEADER.size or checksum != _CHECKSUM.pack(crc32c(body)):
-        return CleanState()
+        return CompactionState()
     magic, offset, count = _HEADER.unpack_from(body)
     if magic != _MAGIC or len(body) != _HEADER.size + count * _POINT.size:
-        return CleanState()
-    return CleanState(offset, tuple(CleanPoint(*each) for each in _POINT.iter_unpack(body[_HEADER.size :])))
+        return CompactionState()
+    return CompactionState(
+        offset, tuple(CleanPoint(*each) for each in _POINT.iter_unpack(body[_HEADER.size :]))
+    )
 
 
-def write_state(directory: Path, state: CleanState) -> None:
-    """Replace the file durably. Raises OSError, and the old file stays then."""
+def write_state(directory: Path, state: CompactionState) -> None:
+    """Replace the state file durably. Raises OSError, in which case the old file stays."""
     body = _HEADER.pack(_MAGIC, state.offset, len(state.points))
     body += b"".join(_POINT.pack(each.offset, each.time_ns, each.tombstones) for each in state.points)
     replace_log_file(directory / STATE_NAME, body + _CHECKSUM.pack(crc32c(body)))
 
 
 def truncate_state(directory: Path, offset: int) -> None:
-    """Record that nothing from an offset on is clean, before new records come there. Raises OSError."""
+    """Mark the log as dirty from `offset` on, before those offsets are reused. Raises OSError."""
     state = read_state(directory)
     if state.offset > offset:
         write_state(directory, state.truncated(offset))

@@ -1,8 +1,8 @@
 """Counts the messages in a range of a log without reading most of them.
 
-The summary of a segment has the number of its records. If there is one for each offset, no record has to be
-read. Compaction and expiry leave gaps, and then the part of the segment in the range is read. After
-`MAX_BYTES`, the rest is estimated from the summary.
+The summary of a segment has the number of its records. If every offset has a record, nothing has to be read.
+Compaction and expiry leave gaps, and then the part of the segment in the range is read. After `MAX_BYTES`,
+the rest is estimated from the summary.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ READ_BYTES = 1 << 18
 
 
 def count_messages(log: Log, offset: int, limit: int) -> int | None:
-    """Return how many messages can be read from `offset` on and below `limit`. Blocks. None after errors."""
+    """Return the number of readable messages in [`offset`, `limit`), or None after an error. Blocks."""
     try:
-        return _Count(log, limit).run(max(offset, log.start_offset))
+        return _MessageCounter(log, limit).run(max(offset, log.start_offset))
     except (OSError, LogError):
         return None
 
 
-class _Count:
+class _MessageCounter:
     def __init__(self, log: Log, limit: int) -> None:
         self._log = log
         self._limit = limit
-        self._left = MAX_BYTES
+        self._read_budget = MAX_BYTES
 
     def run(self, offset: int) -> int:
         count = 0
@@ -54,7 +54,7 @@ class _Count:
         """Count messages by reading them. `expected` is the estimate for the range."""
         begin, count = offset, 0
         while offset < end:
-            if self._left <= 0:
+            if self._read_budget <= 0:
                 return count + expected * (end - offset) // (end - begin)
             try:
                 frames, following = self._log.reader.read_frames(offset, end, b"", READ_BYTES)
@@ -66,7 +66,7 @@ class _Count:
             if following == offset:  # the log was truncated meanwhile
                 break
             offset = following
-            self._left -= len(frames)
+            self._read_budget -= len(frames)
             count += _frames_in(frames)
         return count
 

@@ -1,9 +1,9 @@
-"""Master keys, and the data keys of segments, which they encrypt.
+"""Master keys, and the per-segment data keys that the master keys encrypt.
 
 A master key has 16 or 32 bytes that an operator has chosen: the text of LIFTBRIDGE_ENCRYPTION_KEY, and one
-line of a file for each older key. It encrypts no messages. Every segment has its own data key, 32 random
-bytes. It is stored in the header block of the segment, wrapped with a master key by AES-KWP (RFC 5649). So a
-new master key requires only a few bytes per segment to be written, not the whole log.
+line of a file for each older key. Master keys never encrypt messages directly. Every segment has its own data
+key, 32 random bytes. It is stored in the header block of the segment, wrapped with a master key by AES-KWP
+(RFC 5649). Rotating the master key therefore rewrites only a few bytes per segment, not the whole log.
 
 The header block has two slots for the wrapped key, so that the old one stays until the new one is on disk.
 Each slot begins a 512-byte sector of its own, at 1024 and 2048, and is zero when it is free. Little-endian:
@@ -12,8 +12,8 @@ Each slot begins a 512-byte sector of its own, at 1024 and 2048, and is zero whe
     8   u16  slot version, 1
    10   u16  length of the wrapped key
    12   u32  id of the master key
-   16   u64  sequence number, from 1; the slot with the higher one counts
-   24  64s   wrapped key, zeros behind it
+   16   u64  sequence number, from 1; the slot with the higher number is current
+   24  64s   wrapped key, padded with zeros
    88   u32  CRC-32C of everything before
 
 The id of a master key is the beginning of its hash. It only says which key to try. The integrity check of
@@ -57,19 +57,19 @@ _WRAPPED_ROOM = 64
 
 
 class MasterKeyError(ValueError):
-    """A master key is missing or cannot be used. The text says which one, and what to do."""
+    """A master key is missing or unusable. The message names the key and the remedy."""
 
 
 class MissingKeyError(LogError):
-    pass
+    """The server does not have the master key that an encrypted log needs."""
 
 
 class DamagedKeyError(LogError):
     """The wrapped data key of a segment is damaged. Its encrypted batches cannot be read."""
 
 
-class _UnknownSlotError(ValueError):
-    pass
+class _UnknownKeySlotError(ValueError):
+    """A key slot is intact, but was written in a newer format."""
 
 
 @dataclass(frozen=True)
@@ -113,12 +113,12 @@ class Keyring:
         for key in older:
             if self._keys.setdefault(key.id, key).secret != key.secret:
                 raise MasterKeyError(
-                    f"two different master keys have the id {key.id:08x}; one of them must be chosen anew"
+                    f"two different master keys have the id {key.id:08x}; replace one of them with a new key"
                 )
 
     @classmethod
     def load(cls, environ: Mapping[str, str], old_keys: Path | None = None) -> Keyring:
-        """Return the keys in the environment variable LIFTBRIDGE_ENCRYPTION_KEY and in a file of older ones.
+        """Load the active key from LIFTBRIDGE_ENCRYPTION_KEY, and older keys from the file `old_keys`.
 
         The file has one key per line. Empty lines are ignored. Raises MasterKeyError.
         """
@@ -151,7 +151,7 @@ class Keyring:
 
         master = self._keys.get(key.key_id)
         if master is None:
-            raise _missing(key, path)
+            raise _missing_key_error(key, path)
         try:
             data_key = aes_key_unwrap_with_padding(master.secret, key.wrapped)
         except InvalidUnwrap:
@@ -169,13 +169,13 @@ def new_data_key() -> bytes:
 
 
 def unwrap(key: WrappedKey, keyring: Keyring | None, path: Path) -> bytes:
-    """As `Keyring.unwrap`, also for a server without master keys."""
+    """Like `Keyring.unwrap`, but also accept a server that has no master keys."""
     if keyring is None:
-        raise _missing(key, path)
+        raise _missing_key_error(key, path)
     return keyring.unwrap(key, path)
 
 
-def _missing(key: WrappedKey, path: Path) -> MissingKeyError:
+def _missing_key_error(key: WrappedKey, path: Path) -> MissingKeyError:
     return MissingKeyError(
         f"{path}: the segment is encrypted, and this server does not have master key {key.key_id:08x}; "
         f"start it with that key in {VARIABLE}, or, if it is an older one, in the file named by "
@@ -233,7 +233,7 @@ def _decode_slot(sector: bytes, slot: int) -> WrappedKey | None:
         return None
     magic, version, length, key_id, sequence, wrapped = _FIELDS.unpack(fields)
     if magic != _MAGIC or version != _SLOT_VERSION or length > _WRAPPED_ROOM:
-        raise _UnknownSlotError(
+        raise _UnknownKeySlotError(
             "its key is in a format that this version does not know; use the newer version"
         )
     return WrappedKey(key_id, wrapped[:length], sequence, slot)
@@ -246,7 +246,7 @@ def key_of(block: bytes, path: Path) -> WrappedKey | None:
     """
     try:
         return decode_slots(block)
-    except _UnknownSlotError as error:
+    except _UnknownKeySlotError as error:
         raise LogError(f"{path}: {error}") from None
     except ValueError as error:
         raise DamagedKeyError(
@@ -255,7 +255,7 @@ def key_of(block: bytes, path: Path) -> WrappedKey | None:
 
 
 def needs_rewrap(block: bytes, key: WrappedKey, keyring: Keyring) -> bool:
-    """Return whether `rewrap` has something to do for a file with this header block and key."""
+    """Return whether a segment's key is wrapped with an old master key, or a rotation is unfinished."""
     position = SLOT_POSITIONS[1 - key.slot]
     return key.key_id != keyring.active.id or bool(block[position : position + SLOT_BYTES].strip(b"\0"))
 
@@ -264,7 +264,7 @@ def rewrap(fd: int, path: Path, keyring: Keyring) -> None:
     """Wrap the data key of a segment file with the active master key, and delete the old wrapping. Blocks.
 
     Also completes an interrupted call. `fd` is open for writing, and the change is synced. Raises
-    MissingKeyError, DamagedKeyError; OSError, and then the segment can be read as before.
+    MissingKeyError, DamagedKeyError or OSError. The segment stays readable after an OSError.
     """
     block = os.pread(fd, SEGMENT_HEADER_BYTES, 0)
     key = key_of(block, path)

@@ -1,10 +1,10 @@
 """Erasure: removes single records from the files of a log. Their offsets stay empty.
 
-Each segment that has such a record is written again without it, as in compaction, and replaces the old file
+Each segment that contains such a record is rewritten without it, as in compaction, and replaces the old file
 (`segment_swap.py`). The active segment is sealed first. An encrypted segment gets a new data key.
 
-The file `erased` in the log's directory has the number of erasures that are complete here. It has the form of
-`start_note.py`, with the magic "LBERASED". If it is lost, none count as complete.
+The file `erased` in the log's directory stores how many erasures this replica has completed. It has the
+format described in `start_note.py`, with the magic "LBERASED". If it is lost, none count as complete.
 
 Invariants:
 
@@ -26,19 +26,19 @@ from liftbridge._log import CorruptBatchError
 from liftbridge.log.compaction import Compaction
 from liftbridge.log.reader import LogReader
 from liftbridge.log.start_note import read_number, write_number
-from liftbridge.log.state import LogState, Segments
+from liftbridge.log.state import LogState, SegmentSnapshot
 
 _NOTE_NAME = "erased"
 _MAGIC = b"LBERASED"
 
 
 @dataclass
-class Erased:
-    """What an erasure did. An offset that the log has not reached is in none of the lists.
+class ErasureResult:
+    """The result of an erasure. Offsets beyond the end of the log are in none of the lists.
 
     Attributes:
         gone: the offsets whose records are in no file.
-        removed: those of them whose records this erasure has removed.
+        removed: the subset of `gone` that this erasure removed.
         damaged: the offsets whose segments have to be repaired first.
     """
 
@@ -49,18 +49,19 @@ class Erased:
 
 def erase_records(
     log: LogState, reader: LogReader, offsets: Sequence[int], compaction: Callable[[int], Compaction]
-) -> Erased:
-    """Erase records. Meanwhile nobody else replaces or removes segments. Blocks.
+) -> ErasureResult:
+    """Erase the records at `offsets`. No other code may replace or remove segments meanwhile. Blocks.
 
-    `compaction` seals the segment with an offset, and returns a run that may write it. Raises its errors.
+    `compaction` seals the segment that contains a given offset, and returns a run that can rewrite it. The
+    errors of that run propagate.
     """
-    done = Erased()
+    done = ErasureResult()
     present: list[int] = []
     end = log.segments.active.next_offset
     for offset in sorted(each for each in set(offsets) if each < end):
         try:
             (present if reader.has(offset) else done.gone).append(offset)
-        except CorruptBatchError:  # noqa: PERF203 (the other offsets go on)
+        except CorruptBatchError:  # noqa: PERF203 (continue with the other offsets)
             done.damaged.append(offset)
     if not present:
         return done
@@ -79,10 +80,11 @@ def erase_records(
     return done
 
 
-def sealed_early(log: LogState, segments: Segments) -> int:
+def sealed_early(log: LogState, segments: SegmentSnapshot) -> int:
     """Return how many of the last sealed segments would still be active without erasures.
 
-    Retention keeps them. Otherwise, erasing one message could remove all others of a stream with a low limit.
+    Retention keeps these segments. Otherwise erasing one message could remove all other messages of a stream
+    with a low retention limit.
     """
     erased, size, count = log.erased, segments.active.end, 0
     for sealed in reversed(segments.sealed):
@@ -100,5 +102,5 @@ def read_completed(directory: Path) -> int:
 
 
 def note_completed(directory: Path, count: int) -> None:
-    """Store that number durably. Raises OSError."""
+    """Durably store the number of completed erasures. Raises OSError."""
     write_number(directory / _NOTE_NAME, _MAGIC, count)

@@ -12,7 +12,7 @@ from liftbridge._log import LogError as LogError
 
 
 class LogDamagedError(LogError):
-    """The log cannot be opened, because something that was written once is missing or has changed.
+    """The log cannot be opened, because stored data is missing or has changed. Nothing was removed.
 
     Nothing was removed. Attributes: `path` of the file, `position` of the damage, `reason`.
     """
@@ -28,7 +28,7 @@ class LogDamagedError(LogError):
 
 
 class ForeignLogError(LogError):
-    """A segment file belongs to another stream or partition than the one its directory is opened for."""
+    """A segment file belongs to a different stream or partition than the log being opened."""
 
 
 class LogFailedError(LogError):
@@ -36,8 +36,8 @@ class LogFailedError(LogError):
 
 
 class LogClosedError(LogError):
-    pass
+    """The log was used after it had been closed."""
 
 
 class CleaningStoppedError(LogError):
-    """Retention or compaction was stopped. The log may be cleaned in part."""
+    """Retention or compaction was interrupted. The log may be partly cleaned."""

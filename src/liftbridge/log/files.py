@@ -47,7 +47,7 @@ else:
 
 
 def note_failed_sync(directory: Path) -> None:
-    """Create a file which tells the next start that an fsync in this directory has failed.
+    """Create a marker file, so that the next recovery knows that an fsync in this directory failed.
 
     After a failure, the kernel treats the pages in the page cache as clean. So the next fsync reports success
     for bytes that are not on the disk, also to another process. The file need not be synced: a power failure
@@ -58,7 +58,7 @@ def note_failed_sync(directory: Path) -> None:
 
 
 def rewrite_file(path: Path) -> None:
-    """Replace a file by a synced copy of itself. Raises OSError, and the file is unchanged then."""
+    """Replace a file with a synced copy of itself. Raises OSError, in which case the file is unchanged."""
     with path.open("rb") as file:
         replace_log_file(path, iter(partial(file.read, PIECE_BYTES), b""))
 
@@ -71,8 +71,8 @@ def replace_log_file(path: Path, content: bytes | Iterable[bytes]) -> None:
 def delete_log(directory: Path) -> None:
     """Delete the directory of a log durably. Raises OSError.
 
-    After a crash, some files may remain, and the caller has to repeat the call. The name of the directory has
-    the UUID of the stream, which is never reused, so no other log finds the remains.
+    After a crash, some files may remain, and the caller has to repeat the call. The path contains the
+    stream's UUID, which is never reused, so no other log can pick up leftover files.
     """
     if directory.exists():
         shutil.rmtree(directory)

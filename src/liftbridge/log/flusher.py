@@ -3,25 +3,25 @@
 A caller requests a sync and continues. Further requests before the sync begins cost nothing. The flusher
 takes all requested logs, syncs them in other threads, and calls back. Requests that arrive meanwhile join
 the next sync. So the number of fdatasync calls depends on the speed of the disk and not on the number of
-messages, and a record waits for at most two syncs. If hundreds of logs are due, a sync takes some of them,
-and always those that were requested without a delay, because acks wait for them.
+messages, and a record waits for at most two syncs. If hundreds of logs are due, one flush takes only some of
+them, but it always includes requests without a delay, because acks are waiting for those.
 
 A sync policy only decides who requests a sync, and when. `always` requests one after every append. `interval`
 requests one with a delay, or without a delay once enough bytes wait. `never` requests one only if a log says
 `needs_sync`.
 
-For a request in a reader's turn (`liftbridge.net.sockets`), the sync starts at the end of the turn.
-Everything that the callbacks send leaves after the last of them. So between an append and its ack there are
-the sync and a change to another thread and back, and no task has to be woken. The task `run` starts all other
-syncs.
+A sync that is requested during a read cycle (the handling of one socket read, `liftbridge.net.sockets`)
+starts at the end of that cycle. Output that the callbacks produce is sent after the last callback. Between an
+append and its ack there is thus only the sync and one thread handoff in each direction, and no task has to be
+woken. The `run` task starts all other syncs.
 
 Nearly always, only the active segment of a log has to be synced. A thread in C does that for all such logs of
-a flush (`SyncThread`), and the poller notices its end as it notices messages. Worker threads serve the logs
-that have a new segment or an index to write, and all logs on systems without a poller.
+a flush (`SyncThread`), and the poller detects its completion like any readable socket. Worker threads serve
+the logs that have a new segment or an index to write, and all logs on systems without a poller.
 
 Invariants: a callback runs in the thread of the event loop, after a sync that covers everything that was
-appended before the request. One sync runs at a time. Cancellation waits for running syncs and forgets no
-request: `drain` serves them.
+appended before the request. One sync runs at a time. Cancellation waits for running syncs and keeps all
+pending requests, which `drain` then serves.
 """
 
 from __future__ import annotations
@@ -46,29 +46,25 @@ if TYPE_CHECKING:
 
     from liftbridge.log.writer import LogWriter
 
-Done = Callable[[int], None]
-Failed = Callable[[Exception], None]
-_Callbacks = dict[tuple[Done, Failed], None]
+DoneCallback = Callable[[int], None]
+FailureCallback = Callable[[Exception], None]
+_Callbacks = dict[tuple[DoneCallback, FailureCallback], None]
 _Requests = dict["LogWriter", _Callbacks]
 _Results = list[int | LogError]
 
-MAX_LOGS = 256  # per flush, of the requests with and without a delay each
+MAX_LOGS = 256  # per flush; applies separately to delayed and immediate requests
 PARALLEL_SYNCS = 4  # the file system merges concurrent fdatasync calls into few commits of its journal
 LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-# After a sync of this duration, the disk counts as slow for a while.
-SLOW_SECONDS = 5.0
-SLOW_FOR_SECONDS = 30.0
+# A sync that takes the first duration marks the disk as slow for the second.
+SLOW_SYNC_SECONDS = 5.0
+SLOW_DISK_HOLD_SECONDS = 30.0
 
 
 class Flusher:
-    """Runs the syncs of all logs of the process.
+    """The group commit service, which runs the syncs of all logs in the process.
 
-    Arguments:
-        turn: the turns of the readers (`liftbridge.net.sockets`).
-
-    Attributes:
-        counts: the number of syncs for each bucket of `LATENCY_BOUNDS`, and of longer ones.
-        seconds: the total time of all syncs.
+    `counts` is a histogram of sync latencies, with the buckets of `LATENCY_BOUNDS` and one for longer syncs.
+    `seconds` is the sum of those latencies.
     """
 
     def __init__(self, turn: Turn | None = None) -> None:
@@ -78,25 +74,24 @@ class Flusher:
         self._wake = trio.Event()
         self._serving = False  # `run` is running and was not cancelled
         self._running = 0  # threads of the current flush
-        self._over: trio.Event | None = None  # the end of the current flush, if a task waits for it
-        self._defect: BaseException | None = None
-        self._begin_due = self._begin_what_is_due  # one object, so that a turn calls it once
+        self._flush_done: trio.Event | None = None  # set when the current flush ends, if a task is waiting
+        self._unexpected_error: BaseException | None = None
+        self._begin_due = self._begin_what_is_due  # one object, so a read cycle calls it only once
         self._poller: Poller | None = None
         self._thread: SyncThread | None = None
-        self._in_thread: _Requests = {}  # the work of that thread
+        self._in_thread: _Requests = {}  # the requests that `_thread` is syncing
         self._flush_began = 0.0
         self._slow = (-inf, 0.0)  # the end of the last slow sync, and how long it took
         self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
         self.seconds = 0.0
 
-    def request(self, log: LogWriter, done: Done, failed: Failed, *, delay: float = 0) -> None:
-        """Request a sync of a log. When it is over, one of the callbacks is called in this thread.
+    def request(
+        self, log: LogWriter, done: DoneCallback, failed: FailureCallback, *, delay: float = 0
+    ) -> None:
+        """Request a sync of a log, which may wait up to `delay` seconds but never delays earlier requests.
 
-        Arguments:
-            log: the writer of the log.
-            done: gets the new synced offset.
-            failed: gets the error. The log accepts no more changes then.
-            delay: how many seconds the sync may wait. It does not delay earlier requests for the log.
+        After the sync, one callback is called in this thread: `done` with the new synced offset, or `failed`
+        with the error, after which the log accepts no more changes.
         """
         self._requests.setdefault(log, {})[done, failed] = None
         due = trio.current_time() + delay if delay > 0 else -inf
@@ -106,12 +101,13 @@ class Flusher:
                 self._wake.set()
 
     def slow_sync(self) -> float:
-        """Return the seconds of a slow sync that is running or was recent; 0 if the disk is not slow."""
+        """Return the duration in seconds of a running or recent slow sync, or 0 if the disk is not slow."""
         now = time.perf_counter()
         running = now - self._flush_began if self._running else 0.0
         ended, took = self._slow
         return max(
-            running if running >= SLOW_SECONDS else 0.0, took if now < ended + SLOW_FOR_SECONDS else 0.0
+            running if running >= SLOW_SYNC_SECONDS else 0.0,
+            took if now < ended + SLOW_DISK_HOLD_SECONDS else 0.0,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -119,7 +115,9 @@ class Flusher:
         self._poller = current_poller()
         if self._poller is not None:
             self._thread = SyncThread()
-            self._poller.add(self._thread.fileno(), self._end_in_thread, self._turn, self._note_defect)
+            self._poller.add(
+                self._thread.fileno(), self._end_in_thread, self._turn, self._record_unexpected_error
+            )
         task_status.started()
         self._serving = True
         try:
@@ -129,37 +127,37 @@ class Flusher:
                 with trio.CancelScope(deadline=due):
                     await self._wake.wait()
                 self._wake = trio.Event()
-                self._check()
+                self._raise_unexpected_error()
                 if not self._running:
                     self._begin(self._due_now())
         finally:
             self._serving = False
             with trio.CancelScope(shield=True):
-                await self._wait_over()
+                await self._wait_for_flush()
             if self._poller is not None and self._thread is not None:
                 self._poller.remove(self._thread.fileno())
                 self._thread = None
 
     async def drain(self) -> None:
-        """Wait until all requests so far are served. This works also when `run` has ended."""
+        """Wait until all pending requests have been served. This also works after `run` has exited."""
         while self._requests or self._running:
             await trio.lowlevel.checkpoint_if_cancelled()
             if not self._running:
                 self._begin(list(self._requests))
             with trio.CancelScope(shield=True):
-                await self._wait_over()
-            self._check()
+                await self._wait_for_flush()
+            self._raise_unexpected_error()
 
-    async def _wait_over(self) -> None:
+    async def _wait_for_flush(self) -> None:
         while self._running:
-            self._over = self._over or trio.Event()
-            await self._over.wait()
+            self._flush_done = self._flush_done or trio.Event()
+            await self._flush_done.wait()
 
-    def _check(self) -> None:
-        """Raise an unexpected error of a sync or a callback."""
-        if self._defect is not None:
-            defect, self._defect = self._defect, None
-            raise defect
+    def _raise_unexpected_error(self) -> None:
+        """Re-raise an unexpected exception from a sync or a callback, if one was recorded."""
+        if self._unexpected_error is not None:
+            error, self._unexpected_error = self._unexpected_error, None
+            raise error
 
     def _due_now(self) -> list[LogWriter]:
         urgent = [log for log, due in self._due.items() if due == -inf]
@@ -170,19 +168,19 @@ class Flusher:
         return [*urgent[:MAX_LOGS], *islice(others, MAX_LOGS)]
 
     def _begin_what_is_due(self) -> None:
-        """Begin the next flush, at the end of a turn or of a flush."""
+        """Start the next flush. Called at the end of a read cycle or of a flush."""
         if self._running:
-            return  # its end calls this again
+            return  # this is called again when the running flush ends
         try:
             if self._serving:
                 self._begin(self._due_now())
-        except RuntimeError:  # no thread could start: the task tries again and raises the error
+        except RuntimeError:  # no thread could be started; `run` retries and raises the error
             self._wake.set()
         if self._due and not self._running:
-            self._wake.set()  # the task waits until it is due
+            self._wake.set()  # `run` sleeps until the next request is due
 
     def _begin(self, logs: list[LogWriter]) -> None:
-        """Begin a flush. None may be running. Raises RuntimeError if no worker thread can start."""
+        """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
         self._flush_began = time.perf_counter()
         rest = self._begin_in_thread(logs)
         for start in range(min(PARALLEL_SYNCS, len(rest))):
@@ -195,7 +193,7 @@ class Flusher:
             self._running += 1
 
     def _begin_in_thread(self, logs: list[LogWriter]) -> list[LogWriter]:
-        """Let `SyncThread` sync the logs for which one file is enough. Returns the others."""
+        """Hand the logs that need only one file synced to `SyncThread`. Return the other logs."""
         if self._poller is None or self._thread is None:
             return logs
         descriptors, rest = [], []
@@ -213,17 +211,17 @@ class Flusher:
             self._running += 1
         return rest
 
-    def _note_defect(self, error: BaseException | None) -> None:
-        """Let `run` or `drain` raise an unexpected error of a sync or a callback."""
-        self._defect = error
+    def _record_unexpected_error(self, error: BaseException | None) -> None:
+        """Record an unexpected exception from a sync or a callback, for `run` or `drain` to raise."""
+        self._unexpected_error = error
         self._wake.set()
 
     def _end_in_thread(self) -> bool:
-        """`SyncThread` has synced its files. Returns whether the poller continues to watch it."""
-        assert self._poller and self._thread, "a sync has ended that nobody has begun"
+        """Collect the results of `SyncThread`. Return True, so that the poller keeps watching it."""
+        assert self._poller and self._thread, "a sync completed that was never started"
         self._poller.syncing = False
         taken, self._in_thread = self._in_thread, {}
-        # All syncs end before the first callback, so that one that raises leaves no log locked.
+        # Finish all syncs before the first callback, so that a callback that raises leaves no log locked.
         results: _Results = []
         for log, error in zip(taken, self._thread.end(), strict=True):
             try:
@@ -241,9 +239,13 @@ class Flusher:
         token.run_sync_soon(end)
 
     def _end_share(self, taken: _Requests, results: Callable[[], _Results]) -> None:
-        """Call the callbacks for the logs of one thread. The caller has begun a turn."""
+        """Run the callbacks for the logs that one thread has synced. Must be called within a read cycle."""
         self._running -= 1
-        self._count(len(taken), time.perf_counter() - self._flush_began)
+        seconds = time.perf_counter() - self._flush_began
+        self.counts[bisect_left(LATENCY_BOUNDS, seconds)] += len(taken)
+        self.seconds += len(taken) * seconds
+        if seconds >= SLOW_SYNC_SECONDS:
+            self._slow = time.perf_counter(), seconds
         try:
             for callbacks, result in zip(taken.values(), results(), strict=True):
                 for done, failed in callbacks:
@@ -252,21 +254,14 @@ class Flusher:
                     else:
                         failed(result)
         except BaseException as error:
-            self._note_defect(error)
+            self._record_unexpected_error(error)
         if self._running:
             return
-        if self._over is not None:
-            self._over.set()
-            self._over = None
+        if self._flush_done is not None:
+            self._flush_done.set()
+            self._flush_done = None
         if self._due:
             self._turn.later(self._begin_due)
-
-    def _count(self, logs: int, seconds: float) -> None:
-        """Count a sync for which so many logs have waited."""
-        self.counts[bisect_left(LATENCY_BOUNDS, seconds)] += logs
-        self.seconds += logs * seconds
-        if seconds >= SLOW_SECONDS:
-            self._slow = time.perf_counter(), seconds
 
 
 def _sync_all(logs: list[LogWriter]) -> _Results:

@@ -10,7 +10,7 @@ One block of 4096 bytes in front of the batches, little-endian:
    40   i64  creation time, ns since the epoch
    48   u32  partition
    52   u32  flags: 1 for a sparse segment, one that compaction or repair has written
-   56   i64  of a sparse segment the offset behind its range, in which offsets may be missing; else -1
+   56   i64  of a sparse segment the end of its offset range, which may have gaps; else -1
    64   u32  CRC-32C of everything before
  1024        slots of the wrapped data key of an encrypted segment (log/encryption_keys.py), zero in any other
 
@@ -33,12 +33,12 @@ _FIELDS = struct.Struct("<8sII16sqqIIq")
 _CHECKSUM = struct.Struct("<I")
 _SPARSE = 1
 KEY_SLOTS = 1024  # their position in the block
-_NOTHING = bytes(KEY_SLOTS - _FIELDS.size - _CHECKSUM.size)
+_PADDING = bytes(KEY_SLOTS - _FIELDS.size - _CHECKSUM.size)
 
 
 @dataclass(frozen=True)
 class SegmentHeader:
-    """The partition of a segment, its first offset, and when it was created (ns).
+    """A segment's header block: its partition, first offset and creation time (ns).
 
     `end_offset` is the end of the range of a sparse segment, otherwise -1.
     """
@@ -74,7 +74,7 @@ class SegmentHeader:
             return None
         fields = block[: _FIELDS.size]
         (checksum,) = _CHECKSUM.unpack_from(block, _FIELDS.size)
-        if checksum != crc32c(fields) or block[_FIELDS.size + _CHECKSUM.size : KEY_SLOTS] != _NOTHING:
+        if checksum != crc32c(fields) or block[_FIELDS.size + _CHECKSUM.size : KEY_SLOTS] != _PADDING:
             return None
         magic, version, used, stream, base, created, partition, flags, end = _FIELDS.unpack(fields)
         if (magic, version, used) != (_MAGIC, _VERSION, _FIELDS.size) or flags & ~_SPARSE:

@@ -1,4 +1,4 @@
-"""Index files. They summarise a segment, so that a start need not scan it.
+"""Index files, which summarise a segment so that recovery does not have to scan it.
 
 `<base offset>.index`, little-endian:
 
@@ -21,8 +21,8 @@
 Invariant: an index never decides what data exists. It is written after the data that it describes is on disk.
 For a sealed segment it replaces a scan if the file has exactly the size in the index. For the active segment
 it is a point from which the scan can start. If anything is wrong with an index, it is ignored, and the
-segment is scanned. The bytes of a segment never change. So the index proves that they were on disk, and a log
-that lacks some of them is damaged, whatever the reason.
+segment is scanned. The bytes of a segment never change. An index therefore proves that those bytes were on
+disk, and a log that lacks any of them is damaged.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ _MAX_EPOCHS = 1 << 16  # in a valid index file
 
 
 @dataclass(frozen=True)
-class Summary:
-    """What is known about a segment without its index. The names are those of `Segment`."""
+class SegmentSummary:
+    """The properties of a segment that are kept in memory while it is closed, named as in `Segment`."""
 
     next_offset: int
     end: int
@@ -64,7 +64,7 @@ class Summary:
     epochs: tuple[tuple[int, int], ...]
 
     @classmethod
-    def of(cls, segment: Segment) -> Summary:
+    def of(cls, segment: Segment) -> SegmentSummary:
         return cls(**{name: getattr(segment, name) for name in cls.__dataclass_fields__})
 
 
@@ -81,18 +81,13 @@ def encode_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> byte
     return content + xxh3_128_digest(content)
 
 
-def write_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> None:
-    """Write the index file of a segment that is on disk. Raises OSError, and the old file stays then."""
-    replace_log_file(index_path(segment.path), encode_index(segment, stream_id, partition))
-
-
 def try_write_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> None:
-    """As `write_index`, but ignore errors. An index file only saves time, and the disk may be full."""
+    """Write the index file of a synced segment. Errors are ignored, because an index only saves time."""
     with suppress(OSError):
-        write_index(segment, stream_id, partition)
+        replace_log_file(index_path(segment.path), encode_index(segment, stream_id, partition))
 
 
-def read_summary(path: Path, stream_id: uuid.UUID, partition: int, base_offset: int) -> Summary | None:
+def read_summary(path: Path, stream_id: uuid.UUID, partition: int, base_offset: int) -> SegmentSummary | None:
     """Return the summary in an index file, or None if it is missing or not valid."""
     try:
         with path.open("rb") as file:
@@ -105,7 +100,9 @@ def read_summary(path: Path, stream_id: uuid.UUID, partition: int, base_offset: 
     return _decode_summary(head, stream_id, partition, base_offset)
 
 
-def _decode_summary(head: bytes, stream_id: uuid.UUID, partition: int, base_offset: int) -> Summary | None:
+def _decode_summary(
+    head: bytes, stream_id: uuid.UUID, partition: int, base_offset: int
+) -> SegmentSummary | None:
     fields = _FIELDS.unpack_from(head)
     if len(head) != _FIELDS.size + fields[7] * _EPOCH.size + _CHECKSUM.size:
         return None
@@ -116,10 +113,10 @@ def _decode_summary(head: bytes, stream_id: uuid.UUID, partition: int, base_offs
     if (magic, stream, owner, base) != (_MAGIC, stream_id.bytes, partition, base_offset):
         return None
     epochs = tuple(_EPOCH.iter_unpack(head[_FIELDS.size : -_CHECKSUM.size]))
-    return Summary(following, end, last_position, count, first, last, epoch, crc, attributes, epochs)
+    return SegmentSummary(following, end, last_position, count, first, last, epoch, crc, attributes, epochs)
 
 
-def ends_with(summary: Summary, segment: Segment) -> bool:
+def ends_with(summary: SegmentSummary, segment: Segment) -> bool:
     """Return whether a segment file ends with the last batch of a summary.
 
     An older copy of the file may have the same size. Raises OSError.
@@ -130,12 +127,13 @@ def ends_with(summary: Summary, segment: Segment) -> bool:
     if len(start) < _BATCH_START.size:
         return False
     length, crc = _BATCH_START.unpack(start)
-    # The summary of a sparse segment has no CRC, because the batch behind it may have followed another one.
+    # The summary of a sparse segment has no CRC, because the next batch may originally have followed a
+    # different batch.
     known = summary.last_crc == crc or (summary.last_crc == -1 and segment.end_offset >= 0)
     return known and bool(summary.last_position + length == summary.end)
 
 
-def load_index(segment: Segment, summary: Summary, store: SegmentStore = local_files) -> bool:
+def load_index(segment: Segment, summary: SegmentSummary, store: SegmentStore = local_files) -> bool:
     """Load the index file of a segment that was not scanned. Returns False if there is no valid one.
 
     `summary` is what `read_summary` returned for this file, or the summary of the sealed segment.

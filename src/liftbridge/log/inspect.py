@@ -1,22 +1,22 @@
 """Reads the directory of a log without changing it, and reports what it contains and what is wrong.
 
 `liftbridge log verify` and `liftbridge log dump` use it. It is a second reader of the format, and shares no
-code with that of the server (`layout.py` says why). It reads the files in the order of their offsets, one
-batch at a time, and yields what it finds, with a `Finding` for each deviation. The order in which the server
-writes decides what is damage (docs/internals/storage.md):
+code with the server's reader (`layout.py` explains why). It reads the files in the order of their offsets,
+one batch at a time, and yields what it finds, with a `Finding` for each deviation. The server's write order
+determines what counts as damage (docs/internals/storage.md):
 
 - Only the end of the last file may lack unsynced data. A bad batch there, without a good one after it, is an
   incomplete write, which the next start truncates. A bad batch anywhere else, or one that was synced
   according to an index file, is a hole in the log.
 - Space is allocated in advance, so zeros after the last batch are normal, unless offsets are missing.
-- An index only saves time. A damaged one is a remark. One that is intact and contradicts the log is damage,
-  because the server relies on it.
-- A file is created before it gets a header, so a last file without header and batches is a remark.
+- An index only saves time. A damaged index is only a warning. An intact index that contradicts the log counts
+  as damage, because the server relies on it.
+- A file is created before it gets a header, so a last file without a header or batches is only a warning.
 - A `.swap` file is the result of an interrupted compaction for a range of offsets. It is complete and
   replaces the files of that range, which the next start deletes.
 
-Invariants: files are opened read-only. Memory contains one batch, one index, and a few numbers per segment.
-Any bytes lead to findings, never to an exception.
+Invariants: files are opened read-only. Memory use is limited to one batch, one index, and a few numbers per
+segment. Arbitrary file content produces findings, never an exception.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge.log import layout
-from liftbridge.log.inspection_results import Batch, Finding, Index, Item, Segment, Totals
+from liftbridge.log.inspection_results import Batch, Finding, Index, InspectionTotals, Item, Segment
 from liftbridge.log.layout import HEADER_BLOCK, FormatError, UnknownVersionError
-from liftbridge.log.segment_scan import NOTHING, RESTORE, Chain, File, Walk
+from liftbridge.log.segment_scan import ADVICE_NOTHING, ADVICE_RESTORE, BatchChain, BufferedFile, SegmentScan
 
 __all__ = ["LogInspector", "Item", "Segment", "Batch", "Index", "Finding", "is_segment_name"]
 
@@ -38,10 +38,10 @@ _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 _INDEX_NAME = re.compile(r"[0-9]{20}\.index")
 _SUMMARY_NAME = re.compile(r"[0-9]{20}\.summary")
 _SWAP = ".swap"
-_HALF_MADE = (".tmp", ".cleaned")
-_KEPT = ".damaged"
-_STARTS = ("start", "start.copy")
-_NOTES = (*_STARTS, "compaction", "erased", "sync-failed")  # other files of the server
+_TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
+_DAMAGED_SUFFIX = ".damaged"
+_START_NOTES = ("start", "start.copy")
+_NOTES = (*_START_NOTES, "compaction", "erased", "sync-failed")  # other files of the server
 
 
 def is_segment_name(name: str) -> bool:
@@ -58,16 +58,15 @@ def _ignore(count: int) -> None:
 
 
 class LogInspector:
-    """Reads the log of one partition.
+    """A read-only checker of one partition's log directory.
 
     Arguments:
-        directory: the directory of the log.
-        live: a server may be writing. Then an incomplete end of the last file is no finding.
+        live: a server may be writing. An incomplete end of the last file is then not reported.
         first_offset: segments that end at or below this offset are skipped.
         read: called with the number of bytes of each read, to show progress.
 
     Attributes:
-        totals: the sums over all batches, after `items` has ended.
+        totals: the sums over all batches, complete once `items` is exhausted.
         start_offset, next_offset: the range of the log, None if unknown.
         stream_id, partition: the partition of the log. None if neither the path nor a file shows it.
     """
@@ -82,18 +81,18 @@ class LogInspector:
     ) -> None:
         self.directory = directory
         self.live = live
-        self.totals = Totals()
+        self.totals = InspectionTotals()
         self.start_offset: int | None = None
         self.next_offset: int | None = None
         self.stream_id: uuid.UUID | None = None
         self.partition: int | None = None
         self._first_offset = first_offset
         self._read = read
-        self._chain = Chain()
+        self._chain = BatchChain()
         self._take_identity_from_path()
 
     def _take_identity_from_path(self) -> None:
-        """In a data directory, the path has the partition."""
+        """Take the stream UUID and partition from the path, if the log is inside a data directory."""
         directory = self.directory.absolute()
         try:
             self.stream_id, self.partition = uuid.UUID(directory.parent.name), int(directory.name)
@@ -110,10 +109,15 @@ class LogInspector:
         in_place: list[Segment] = []
         misplaced: list[Segment] = []
         for path in paths:
-            yield from self._sort_in(path, in_place, misplaced)
+            try:
+                segment = self._read_header(path)
+            except OSError as error:
+                yield from self._unreadable(path, error)
+                continue
+            (in_place if self._is_in_place(segment) else misplaced).append(segment)
         yield from self._compare_with_note(in_place)
-        if in_place and self._is_half_made(in_place[-1]):
-            yield from self._half_made(in_place.pop())
+        if in_place and self._is_incomplete_file(in_place[-1]):
+            yield from self._report_incomplete_file(in_place.pop())
         for segment, after in zip(in_place, [*in_place[1:], None], strict=False):
             if after is None or after.base_offset > self._first_offset:
                 yield from self._segment(segment, after)
@@ -124,10 +128,10 @@ class LogInspector:
         yield from self._other_files(names, {_base_of(path) for path in paths})
 
     def _compare_with_note(self, in_place: list[Segment]) -> Iterator[Finding]:
-        """Remove the segments before the noted start from the list, and report missing ones after it."""
+        """Drop the segments before the stored start offset from the list, and report a missing first one."""
         noted = []
-        for name in _STARTS:
-            with suppress(FormatError, OSError), File(self.directory / name, _ignore) as file:
+        for name in _START_NOTES:
+            with suppress(FormatError, OSError), BufferedFile(self.directory / name, _ignore) as file:
                 noted.append(layout.parse_start(file.at(0, HEADER_BLOCK)))
         if not noted:
             return
@@ -136,7 +140,7 @@ class LogInspector:
             path = in_place.pop(0).path
             if not self.live:
                 text = "the server was stopped while retention removed this file"
-                yield Finding("leftover", False, path, text, NOTHING)
+                yield Finding("leftover", False, path, text, ADVICE_NOTHING)
         first = in_place[0].base_offset if in_place else None
         if first is None or first > start:
             path = self.directory / f"{start:020d}.log"
@@ -153,8 +157,8 @@ class LogInspector:
             if found is None:
                 names = [other for other in names if other != name]
                 text = (
-                    "it was to replace other files, and its header is not that of the compacted segment that "
-                    "its name tells of; the server does not open the log as long as it is there"
+                    "it should replace other files after a compaction, but its header does not match its "
+                    "name; the server does not open the log while the file is there"
                 )
                 advice = "restore it from a copy; if the files of its offsets are still there, move it away"
                 yield Finding("swap", True, path, text, advice, 0, HEADER_BLOCK)
@@ -167,7 +171,7 @@ class LogInspector:
             ]
             if not self.live:
                 text = f"a compaction was interrupted; this file stands for the offsets {first} to {end - 1}"
-                yield Finding("swap-pending", False, path, text, NOTHING)
+                yield Finding("swap-pending", False, path, text, ADVICE_NOTHING)
         return names
 
     def _range_of(self, swap: Path) -> tuple[int, int] | None:
@@ -175,7 +179,7 @@ class LogInspector:
         if not _SEGMENT_NAME.fullmatch(swap.name.removesuffix(_SWAP)):
             return None
         try:
-            with File(swap, _ignore) as file:
+            with BufferedFile(swap, _ignore) as file:
                 header = layout.parse_header_block(file.at(0, HEADER_BLOCK))
         except (FormatError, OSError):
             return None
@@ -188,18 +192,9 @@ class LogInspector:
             return None
         return header.base_offset, header.end_offset
 
-    def _sort_in(self, path: Path, in_place: list[Segment], misplaced: list[Segment]) -> Iterator[Item]:
-        """Find out whether a file belongs to this log, before the scan."""
-        try:
-            segment = self._look_at(path)
-        except OSError as error:
-            yield from self._unreadable(path, error)
-            return
-        (in_place if self._is_in_place(segment) else misplaced).append(segment)
-
-    def _look_at(self, path: Path) -> Segment:
-        """Read the header block. The first valid one shows the partition of the log."""
-        with File(path, _ignore) as file:
+    def _read_header(self, path: Path) -> Segment:
+        """Read a segment's header block. The first valid header determines the log's stream and partition."""
+        with BufferedFile(path, _ignore) as file:
             header = problem = None
             try:
                 header = layout.parse_header_block(file.at(0, HEADER_BLOCK))
@@ -228,7 +223,7 @@ class LogInspector:
             first, following = base, start if start is not None and base < start else None
         if (header.stream_id, header.partition) == (self.stream_id, self.partition):
             text = f"its header says that it begins at offset {header.base_offset}; this is not its name"
-            advice = "give it its name back if that is free, else move it out of the directory"
+            advice = "rename it to match its header if that name is free, or else move it away"
             return Finding("misplaced", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following)
         text = (
             f"it belongs to stream {header.stream_id} partition {header.partition}, and the directory to "
@@ -245,7 +240,7 @@ class LogInspector:
 
     # ---- an incomplete last file ----
 
-    def _is_half_made(self, last: Segment) -> bool:
+    def _is_incomplete_file(self, last: Segment) -> bool:
         """Return whether a crash has left the last file without a header and without messages."""
         if last.header is not None or last.unknown_version:
             return False
@@ -253,18 +248,18 @@ class LogInspector:
         if index is not None and index.count:
             return False
         try:
-            with File(last.path, _ignore) as file:
+            with BufferedFile(last.path, _ignore) as file:
                 return file.find_batch(0, last.base_offset) is None
         except OSError:
             return False
 
-    def _half_made(self, last: Segment) -> Iterator[Item]:
+    def _report_incomplete_file(self, last: Segment) -> Iterator[Item]:
         yield last
         self.totals.tail_bytes += last.size
         if not self.live:
-            text = f"the server was stopped while it made this file, which holds no message ({last.problem})"
+            text = f"the server was stopped while creating this file, which has no message ({last.problem})"
             base = last.base_offset
-            yield Finding("half-made", False, last.path, text, NOTHING, 0, last.size, base, None)
+            yield Finding("half-made", False, last.path, text, ADVICE_NOTHING, 0, last.size, base, None)
 
     # ---- one segment ----
 
@@ -288,8 +283,8 @@ class LogInspector:
                 chain.jump(following)
                 return
             index = self._read_index(segment)
-            with File(segment.path, self._read) as file:
-                yield from Walk(file, segment, following, index, chain, self.totals, self.live).run()
+            with BufferedFile(segment.path, self._read) as file:
+                yield from SegmentScan(file, segment, following, index, chain, self.totals, self.live).run()
         except OSError as error:
             yield from self._unreadable(segment.path, error)
             chain.jump(None)
@@ -297,10 +292,10 @@ class LogInspector:
     def _gap(self, segment: Segment, expected: int) -> Finding:
         base = segment.base_offset
         if base > expected:
-            text = f"the file before ends at offset {expected}; what lies between is missing"
+            text = f"the previous file ends at offset {expected}; the offsets in between are missing"
             advice = "restore the missing file from a copy or another replica"
             return Finding("missing", True, segment.path, text, advice, None, None, expected, base)
-        text = f"the file before goes on to offset {expected}, beyond where this one begins"
+        text = f"the previous file extends to offset {expected}, past the start of this one"
         advice = "find out which of the two does not belong here, and move it out of the directory"
         return Finding("overlap", True, segment.path, text, advice, None, None, base, base)
 
@@ -309,15 +304,15 @@ class LogInspector:
         if segment.unknown_version:
             kind, advice = "unknown-version", "read it with the version of this program that wrote it"
             return Finding(kind, True, segment.path, problem, advice, 0, HEADER_BLOCK, base, following)
-        problem += "; its messages can be read all the same, unless they are encrypted"
-        return Finding("header", True, segment.path, problem, RESTORE, 0, HEADER_BLOCK, base, base)
+        problem += "; its messages can still be read, unless they are encrypted"
+        return Finding("header", True, segment.path, problem, ADVICE_RESTORE, 0, HEADER_BLOCK, base, base)
 
     # ---- everything else ----
 
     def _read_index(self, segment: Segment) -> Index:
         path = segment.path.with_suffix(".index")
         try:
-            with File(path, _ignore) as file:
+            with BufferedFile(path, _ignore) as file:
                 content = layout.parse_index(file.at(0, layout.INDEX_MAX))
         except FileNotFoundError:
             return Index(path, "missing", None)
@@ -339,18 +334,18 @@ class LogInspector:
                     yield self._orphan(path)
             elif _SUMMARY_NAME.fullmatch(name):
                 if _base_of(path) not in segments and not self.live:
-                    yield Finding("leftover", False, path, "the summaries of a segment that is gone", NOTHING)
-            elif name.endswith(_HALF_MADE):
+                    yield Finding(
+                        "leftover", False, path, "the summaries of a segment that is gone", ADVICE_NOTHING
+                    )
+            elif name.endswith(_TEMPORARY_SUFFIXES):
                 if not self.live:
                     text = "a temporary file that a stopped server has left behind"
-                    yield Finding("leftover", False, path, text, NOTHING)
-            elif name.endswith(_KEPT):
+                    yield Finding("leftover", False, path, text, ADVICE_NOTHING)
+            elif name.endswith(_DAMAGED_SUFFIX):
                 text = "a damaged file that a repair has replaced and kept"
-                yield Finding(
-                    "kept", False, path, text, "delete it when nobody wants to look into it any more"
-                )
+                yield Finding("kept", False, path, text, "delete it when it is no longer needed for analysis")
             elif not _SEGMENT_NAME.fullmatch(name.removesuffix(_SWAP)) and name not in _NOTES:
-                text = "it is no file of a log, and the server does not look at it"
+                text = "it is not a log file, and the server ignores it"
                 yield Finding("unknown", False, path, text, "move it away if nobody needs it here")
 
     def _orphan(self, path: Path) -> Finding:
@@ -358,7 +353,7 @@ class LogInspector:
         base = _base_of(path)
         content = self._read_index(Segment(path.with_suffix(".log"), base, 0, None, None)).content
         if content is None or not content.count or base < (self.next_offset or 0):
-            return Finding("leftover", False, path, "the index of a segment that is gone", NOTHING)
+            return Finding("leftover", False, path, "the index of a segment that is gone", ADVICE_NOTHING)
         following = content.next_offset
         text = f"it describes a segment with the offsets {base} to {following - 1}, and that file is missing"
         advice = "restore the .log file from a copy or another replica before the server starts again"

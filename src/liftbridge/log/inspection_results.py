@@ -1,6 +1,6 @@
 """The results of an inspection: segments, batches, indexes, findings, and their totals.
 
-They are plain values. Only `Batch.records` does work: it opens and parses the body of a batch on request.
+They are plain values. Only `Batch.records` does work: it decodes and parses the body of a batch on request.
 """
 
 from __future__ import annotations
@@ -19,14 +19,12 @@ class Finding:
 
     Attributes:
         kind: a stable name for programs. docs/guides/cli.md lists them.
-        damage: whether something that was written is missing or has changed. Otherwise the finding is a
-            remark.
-        path: the file or the directory.
-        text: what it means.
-        advice: what to do.
-        position, end: the bytes concerned, from the first on and below the second, or None.
-        first_offset, next_offset: the lost offsets, from the first on and below the second. They are equal if
-            none is lost, and None if unknown.
+        damage: whether something that was written is missing or has changed. Otherwise the finding is only a
+            warning.
+        text, advice: a description and a remedy, for people.
+        position, end: the half-open range of affected bytes, or None.
+        first_offset, next_offset: the half-open range of lost offsets. They are equal if none is lost, and
+            None if unknown.
     """
 
     kind: str
@@ -54,13 +52,12 @@ class Segment:
 
 @dataclass(frozen=True)
 class Batch:
-    """A batch, possibly damaged.
+    """A batch that the inspector has found, possibly damaged.
 
     Attributes:
-        path, position: where it begins.
-        header: its fields. If the checksum is bad, they may have any value.
+        header: its fields, which may be garbage if the checksum is bad.
         checksum: "good", "bad", or "unread" if the file ends inside the batch.
-        chain: whether it names the batch before it: "good", "bad", or "unchecked" if that one is unknown.
+        chain: whether it has the previous batch's CRC: "good", "bad", or "unchecked" if that is unknown.
         problem: what is wrong with it, or None.
         body: the stored body. None unless the checksum is good.
     """
@@ -74,10 +71,10 @@ class Batch:
     body: bytes | None
 
     def records(self) -> Iterator[Record] | None:
-        """Return the records, or None if this program cannot open the body. They raise FormatError."""
+        """Return the records, or None if the body is encrypted. Iterating over them may raise FormatError."""
         if self.header.control or self.body is None:
             return iter(())
-        opened = layout.open_body(self.header.attributes, self.header, self.body)
+        opened = layout.open_body(self.header, self.body)
         return None if opened is None else layout.parse_records(self.header, opened)
 
 
@@ -105,7 +102,7 @@ def note_epoch(epochs: list[tuple[int, int]], header: BatchHeader) -> None:
 
 
 @dataclass
-class Totals:
+class InspectionTotals:
     """Sums over all undamaged batches.
 
     Attributes:

@@ -1,8 +1,8 @@
-"""Reads at a start what a log has to know of its newest messages: their ids, and the numbers of producers.
+"""Rebuilds a log's deduplication state when it opens: recent message ids and producer sequence numbers.
 
 Invariant: if the log has a message from `KnownMessages.complete_since` or later, its producer is known. A
-damaged part may have any producer's last messages. So all producers before its end count as forgotten, and a
-message that they send again is refused and not stored twice.
+damaged range may have held the last messages of any producer. All producers before its end therefore count as
+forgotten, and a message that they retry is refused rather than stored twice.
 
 Tests: tests/native/test_wire_producer_numbers.py, tests/native/test_wire_message_ids.py.
 """
@@ -16,20 +16,21 @@ from liftbridge.log.clock import machine_clock
 from liftbridge.log.state import LogState
 from liftbridge.util.quantities import INT64_MAX
 
-# A start reads the numbers of producers so far back from the end of the log. A client with an older message
-# gets an error, which says that the message may have been stored.
+# How far back from the end of the log sequence numbers are read. A client that retries an older message gets
+# an error saying that the message may have been stored.
 _PRODUCERS_READ_NS = 120 * 10**9
 
 
 def learn_known(state: LogState) -> None:
-    """Read the ids of the last window, that of the last message, and the numbers of the last producers.
+    """Load the message ids of the deduplication window, the last message's id, and recent producers.
 
     Blocks. Ids in damaged parts stay unknown. Reads of those parts report the damage.
     """
     segments, known, window = state.segments, state.known, state.options.dedup_window_ns
     now, newest = time.time_ns(), segments.active.last_timestamp
     ids_since = min(now - window, newest) if window else INT64_MAX
-    # The newest timestamp is in the future if the clock was set back. The last messages have earlier ones.
+    # The newest timestamp is in the future if the clock was set back. The last messages were then stored at
+    # earlier clock readings.
     known.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
     numbers_since = machine_clock.history.smallest_since(known.complete_since)
     for sealed in segments.sealed:

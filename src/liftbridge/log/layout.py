@@ -42,7 +42,7 @@ CODECS = {0: "none", 1: "lz4", 2: "zstd"}
 ENCRYPTED, CONTROL, HAS_TOMBSTONES, HAS_EXPIRY = 0x08, 0x10, 0x20, 0x40
 HAS_IDS, HAS_NUMBERS = 0x80, 0x100
 _ATTRIBUTES = CODEC_MASK | ENCRYPTED | CONTROL | HAS_TOMBSTONES | HAS_EXPIRY | HAS_IDS | HAS_NUMBERS
-_LZ4_MAX_RATIO = 255  # an LZ4 block cannot be smaller
+_LZ4_MAX_RATIO = 255  # the best compression ratio that LZ4 can reach
 _SEALED_EXTRA = 12 + 16  # nonce and tag of an encrypted body
 
 _RECORD = struct.Struct("<IIHHHH")
@@ -71,7 +71,7 @@ _I64_MAX = (1 << 63) - 1
 
 
 class FormatError(Exception):
-    pass
+    """The bytes do not follow the log format."""
 
 
 class UnknownVersionError(FormatError):
@@ -99,12 +99,12 @@ class HeaderBlock:
 
 
 def parse_header_block(block: bytes) -> HeaderBlock:
-    """Raises FormatError, UnknownVersionError."""
+    """Parse the header block of a segment. Raises FormatError or UnknownVersionError."""
     if len(block) < HEADER_BLOCK:
         raise FormatError("the file ends inside its header block")
     magic, version, used = _HEADER_START.unpack_from(block)
     if magic != _SEGMENT_MAGIC:
-        raise FormatError("its header block does not begin as one")
+        raise FormatError("its header block has a wrong magic number")
     if not _HEADER_START.size <= used <= _KEY_SLOTS - _CHECKSUM.size:
         raise FormatError("its header block has an impossible length")
     if _CHECKSUM.unpack_from(block, used) != (crc32c(block[:used]),):
@@ -128,7 +128,7 @@ def check_key_slots(block: bytes) -> None:
         if slot.strip(b"\0") and _CHECKSUM.unpack_from(block, position + len(slot)) == (crc32c(slot),):
             return
     if block[_KEY_SLOTS:HEADER_BLOCK].strip(b"\0"):
-        raise FormatError("its header block has content, but no whole key, where only keys belong")
+        raise FormatError("the key slots of its header block are not empty, but contain no whole key")
 
 
 # ---- batches ----
@@ -217,15 +217,14 @@ def check_batch_header(header: BatchHeader) -> None:
         raise FormatError("its timestamps are impossible")
 
 
-def open_body(attributes: int, header: BatchHeader, body: bytes) -> bytes | None:
-    """Return the records in the body of a checked batch, or None if it is encrypted: this program has no
-    keys.
+def open_body(header: BatchHeader, body: bytes) -> bytes | None:
+    """Return the decompressed body of a validated batch, or None if it is encrypted.
 
     Raises FormatError if the body cannot be decompressed.
     """
-    if attributes & ENCRYPTED:
+    if header.encrypted:
         return None
-    codec = CODECS[attributes & CODEC_MASK]
+    codec = CODECS[header.attributes & CODEC_MASK]
     records = body if codec == "none" else _decompressed(codec, body, header.raw_length)
     if len(records) != header.raw_length:
         raise FormatError("its body length does not match")
@@ -240,14 +239,14 @@ def _decompressed(codec: str, body: bytes, length: int) -> bytes:
     try:
         if codec == "zstd":
             if zstandard.frame_content_size(body) != length:
-                raise FormatError("its Zstandard frame has another length than it says")
+                raise FormatError("its Zstandard frame does not have the declared length")
             return zstandard.ZstdDecompressor().decompress(body, allow_extra_data=False)
         if length > _LZ4_MAX_RATIO * len(body):
-            raise FormatError("its LZ4 block is too short for what it says")
+            raise FormatError("its LZ4 block is too short for the declared length")
         records = bytearray(length)
         return bytes(records[: cramjam.lz4.decompress_block_into(body, records)])
     except (zstandard.ZstdError, cramjam.DecompressionError):
-        raise FormatError(f"its body is not what {codec} makes") from None
+        raise FormatError(f"its body is not valid {codec} data") from None
 
 
 # ---- records ----
@@ -267,7 +266,7 @@ class Record:
     headers: tuple[tuple[str, bytes], ...]
     expiry: int | None
     producer: int | None
-    number: int  # among the messages of its producer
+    number: int  # the producer's sequence number
 
 
 def parse_records(header: BatchHeader, body: bytes) -> Iterator[Record]:
@@ -302,7 +301,7 @@ def _parse_record(data: memoryview, offset: int) -> Record:
     _, _, flags, subject_size, reply_size, reserved = _RECORD.unpack_from(data)
     if flags & ~(HAS_KEY | HAS_VALUE | HAS_EXPIRES | HAS_NUMBER) or reserved:
         raise FormatError("it has flags this version does not know")
-    fields = _Fields(data, _RECORD.size)
+    fields = _ProtobufFieldReader(data, _RECORD.size)
     key_hash, key_size = fields.unpack(_RECORD_KEY) if flags & HAS_KEY else (0, 0)
     (expiry,) = fields.unpack(_RECORD_EXPIRY) if flags & HAS_EXPIRES else (None,)
     producer, place = fields.unpack(_RECORD_NUMBER) if flags & HAS_NUMBER else (None, 0)
@@ -316,13 +315,13 @@ def _parse_record(data: memoryview, offset: int) -> Record:
         headers.append(_parse_entry(entry))
     fields.end()
     if (len(subject or b""), len(reply or b"")) != (subject_size, reply_size):
-        raise FormatError("its subjects have other lengths than it says")
+        raise FormatError("its subjects do not have the declared lengths")
     if (key is not None) != bool(flags & HAS_KEY) or len(key or b"") != key_size:
-        raise FormatError("its key has another length than it says")
+        raise FormatError("its key does not have the declared length")
     if key is not None and xxh64_intdigest(key) != key_hash:
         raise FormatError("the hash of its key does not match")
     if value is not None and not flags & HAS_VALUE:
-        raise FormatError("it has a value and says that it has none")
+        raise FormatError("it has a value, but its flags say that it has none")
     stored = (value or b"") if flags & HAS_VALUE else None
     number = place & (1 << _PLACE_BITS) - 1
     texts = (subject or b"", reply or b"")
@@ -330,7 +329,7 @@ def _parse_record(data: memoryview, offset: int) -> Record:
 
 
 def _parse_entry(entry: bytes) -> tuple[str, bytes]:
-    fields = _Fields(memoryview(entry), 0)
+    fields = _ProtobufFieldReader(memoryview(entry), 0)
     name = fields.bytes_of(_ENTRY_NAME) or b""
     value = fields.bytes_of(_ENTRY_VALUE) or b""
     fields.end()
@@ -340,8 +339,8 @@ def _parse_entry(entry: bytes) -> tuple[str, bytes]:
         raise FormatError("the name of a header is not UTF-8") from None
 
 
-class _Fields:
-    """Protobuf fields in a fixed order, from `at` to the end of `data`."""
+class _ProtobufFieldReader:
+    """A reader of protobuf fields that appear in a fixed order, from `at` to the end of `data`."""
 
     def __init__(self, data: memoryview, at: int) -> None:
         self.data = data
@@ -364,7 +363,7 @@ class _Fields:
             value |= (byte & 0x7F) << shift
             if byte < 0x80:
                 return value & 0xFFFF_FFFF_FFFF_FFFF
-        raise FormatError("a number in it has no end")
+        raise FormatError("a varint in it is not terminated")
 
     def _is_next(self, tag: int) -> bool:
         if self.at < len(self.data) and self.data[self.at] == tag:
@@ -397,7 +396,7 @@ class _Fields:
 
 @dataclass(frozen=True)
 class IndexEntry:
-    """The offset of a batch minus that of its segment, its position, and the largest timestamp before it."""
+    """An index entry: a batch's relative offset, its file position, and the largest earlier timestamp."""
 
     relative: int
     position: int
@@ -435,7 +434,7 @@ class IndexFile:
 
 
 def parse_index(content: bytes) -> IndexFile:
-    """Raises FormatError if the summary is damaged."""
+    """Parse an index file. Raises FormatError if its summary is damaged."""
     if len(content) < _INDEX.size:
         raise FormatError("it ends inside its summary")
     (magic, stream, base, following, end, last, partition, number, attributes, *rest) = _INDEX.unpack_from(
@@ -481,10 +480,10 @@ def parse_index(content: bytes) -> IndexFile:
 
 def parse_start(content: bytes) -> int:
     if len(content) != _START.size + _CHECKSUM.size:
-        raise FormatError("the note of the start has an impossible length")
+        raise FormatError("the start offset file has an impossible length")
     magic, offset = _START.unpack_from(content)
     if magic != _START_MAGIC or offset < 0:
-        raise FormatError("it is no note of a start")
+        raise FormatError("it is not a start offset file")
     if content[_START.size :] != _CHECKSUM.pack(crc32c(content[: _START.size])):
-        raise FormatError("the checksum of the note does not match")
+        raise FormatError("the checksum of the start offset file does not match")
     return int(offset)

@@ -1,12 +1,12 @@
 """The commit log of one partition.
 
-A log is a directory of segments. `Log` has the parts that work with them:
+A log is a directory of segments. `Log` holds three components that work on them:
 
 - `writer` appends messages and syncs them (`writer.py`).
-- `reader` reads (`reader.py`).
-- `maintenance` has retention, truncation, compaction, erasure and repair (`maintenance.py`).
+- `reader` reads messages and batches (`reader.py`).
+- `maintenance` runs retention, truncation, compaction, erasure and repair (`maintenance.py`).
 
-Each part says which threads may call it. The attributes of `Log` can be read in any thread.
+Each component documents which threads may call it. The attributes of `Log` can be read in any thread.
 """
 
 from __future__ import annotations
@@ -22,23 +22,31 @@ from liftbridge.log.known import learn_known
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.options import LogOptions
 from liftbridge.log.reader import LogReader
-from liftbridge.log.recovery import Damage, Recovered, begin_encryption, recover
+from liftbridge.log.recovery import Damage, RecoveredLog, begin_encryption, recover
 from liftbridge.log.segment_codecs import SegmentCodecs
 from liftbridge.log.segments import open_segments
-from liftbridge.log.state import LogState, Segments
+from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.writer import LogWriter
 
 
 class Log:
-    """The commit log of one partition. `Log.open` opens it.
+    """The commit log of one partition, created by `Log.open`.
 
-    Attributes:
-        writer, reader, maintenance: see above.
-        scanned_bytes: how many bytes the start had to scan.
-        truncated_bytes: how many bytes of an unfinished last write the start has removed.
+    `scanned_bytes` is how much recovery had to scan, and `truncated_bytes` how much of an incomplete last
+    write it removed.
     """
 
-    def __init__(self, state: LogState, found: Recovered) -> None:
+    __slots__ = (
+        "__weakref__",
+        "_state",
+        "maintenance",
+        "reader",
+        "scanned_bytes",
+        "truncated_bytes",
+        "writer",
+    )
+
+    def __init__(self, state: LogState, found: RecoveredLog) -> None:
         self._state = state
         self.scanned_bytes = found.scanned_bytes
         self.truncated_bytes = found.truncated_bytes
@@ -61,8 +69,7 @@ class Log:
 
         Arguments:
             keyring: the master keys for encrypted segments.
-            power_lost: the machine may have stopped since the log was open. Then any unsynced data may be
-                lost.
+            power_lost: the machine may have lost power since the log was last open, losing unsynced data.
 
         Everything found is on disk when this returns. Raises LogDamagedError, ForeignLogError,
         MissingKeyError, LogError, OSError.
@@ -71,7 +78,7 @@ class Log:
         found = recover(directory, stream_id, partition, codecs, power_lost=power_lost)
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
-        segments = Segments(tuple(found.sealed), found.active)
+        segments = SegmentSnapshot(tuple(found.sealed), found.active)
         state = LogState(directory, stream_id, partition, options, codecs, segments)
         learn_known(state)
         return cls(state, found)
@@ -81,7 +88,7 @@ class Log:
         state = self._state
         try:
             if state.failed is None:
-                with state.lock, suppress(OSError):  # otherwise the next start reads the zeros after the data
+                with state.lock, suppress(OSError):  # saves recovery from reading preallocated zeros
                     state.segments.active.trim()
                 self.writer.sync()
         finally:
@@ -104,12 +111,12 @@ class Log:
         state.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
 
     def hide(self, offsets: tuple[int, ...]) -> None:
-        """Let reads of messages skip exactly these offsets, which are ascending. The files do not change."""
+        """Make message reads skip exactly these ascending offsets. The files do not change."""
         self._state.erased = offsets
 
     @property
     def replacements(self) -> int:
-        """Grows with each truncation and repair. After them, the log may have erased records again."""
+        """A counter of truncations and repairs, either of which may bring erased records back."""
         return self._state.replacements
 
     @property
@@ -122,21 +129,21 @@ class Log:
 
     @property
     def failed(self) -> Exception | None:
-        """Why the log accepts no more changes, or None."""
+        """The error that stopped the log from accepting changes, or None."""
         return self._state.failed
 
     @property
     def damage(self) -> tuple[Damage, ...]:
-        """What the start found damaged, without what was repaired since."""
+        """The damage that recovery found and that has not been repaired since."""
         return self.maintenance.damage
 
     @property
     def known(self) -> KnownMessages:
-        """What the log knows of its newest messages. By that, a leader recognises what is sent again."""
+        """The ids and sequence numbers of recent messages, which a leader uses to detect duplicates."""
         return self._state.known
 
     @property
-    def segments(self) -> Segments:
+    def segments(self) -> SegmentSnapshot:
         return self._state.segments
 
     @property
@@ -150,7 +157,7 @@ class Log:
 
     @property
     def synced_offset(self) -> int:
-        """All offsets below it are on disk."""
+        """The offset below which everything is on disk."""
         return self.writer.synced_offset
 
     @property
@@ -173,7 +180,7 @@ class Log:
 
     @property
     def may_expire(self) -> bool:
-        """Whether the log has or had records that expire. Then a later read may have another result."""
+        """Whether the log has or had records that expire. If so, repeating a read may give another result."""
         return bool((self._state.attributes | self._state.segments.active.attributes) & ATTRIBUTE_EXPIRY)
 
     @property

@@ -1,15 +1,16 @@
-"""Changes what a log already has: retention, truncation, compaction, erasure and repair.
+"""Modifies the existing content of a log: retention, truncation, compaction, erasure and repair.
 
 Retention removes whole segments, the oldest first, and never the active one. The age limit removes the
 leading segments whose last record is too old. For messages and bytes, the total counts back from the newest
 segment. The first segment that exceeds a limit is removed with all older ones, or shortened if it is
-oversized (`size_limits.py`). So at most the limit remains, or only a small active segment. Leading segments
-with expired records only are removed, too. A segment that an erasure has sealed early still counts as active.
+oversized (`size_limits.py`). What remains is within the limit, or is only a small active segment. Leading
+segments with expired records only are removed, too. A segment that an erasure has sealed early still counts
+as active.
 
 Two facts give a minimum age for the records of a segment: its last timestamp, and the creation of the
-segments after it. The second one counts if the clock was fast, because the timestamp is meaningless then. If
-the clock was set back, the last timestamp may belong to a record before the segment, and does not count
-either.
+segments after it. The creation time is used if the clock was fast, because the timestamp is then meaningless.
+If the clock was set back, the last timestamp may be inherited from a record before the segment, and is
+ignored as well.
 
 Threads: all methods that change something block, and belong in worker threads. Appends and reads continue
 meanwhile. One of them runs at a time, and the others wait.
@@ -36,8 +37,8 @@ from liftbridge._log import (
     Segment,
 )
 from liftbridge.log.clock import machine_clock
-from liftbridge.log.compaction import Compacted, Compaction
-from liftbridge.log.erasure import Erased, erase_records, sealed_early
+from liftbridge.log.compaction import Compaction, CompactionResult
+from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
 from liftbridge.log.range_repair import Copied, RangeRepair, first_bounds
 from liftbridge.log.reader import LogReader
@@ -54,7 +55,7 @@ from liftbridge.log.size_limits import (
     total,
 )
 from liftbridge.log.start_note import note_start, read_start
-from liftbridge.log.state import LogState, Segments
+from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.throttle import Throttle
 from liftbridge.log.truncation import Truncation, begin_anew
 from liftbridge.log.writer import LogWriter
@@ -62,7 +63,19 @@ from liftbridge.util.durable_files import sync_directory
 
 
 class LogMaintenance:
-    """The maintenance of one log. `damage` is what the start has found, without what was repaired since."""
+    """The maintenance operations of one log. `damage` lists unrepaired damage that recovery found."""
+
+    __slots__ = (
+        "_expiries",
+        "_expiries_clock",
+        "_lock",
+        "_reader",
+        "_removed",
+        "_state",
+        "_urgent",
+        "_writer",
+        "damage",
+    )
 
     def __init__(
         self, state: LogState, writer: LogWriter, reader: LogReader, damage: Sequence[Damage]
@@ -72,10 +85,10 @@ class LogMaintenance:
         self._reader = reader
         self.damage = tuple(damage)
         self._expiries: dict[SealedSegment, int] = {}  # when the last record of a leading segment expires
-        self._expiries_clock = machine_clock.history  # by which they were computed
-        self._removed: list[SealedSegment] = []  # their files remain to be deleted
+        self._expiries_clock = machine_clock.history  # the history used for `_expiries`
+        self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
         self._lock = threading.Lock()
-        self._urgent = 0  # repairs and erasures, running or waiting
+        self._urgent = 0  # number of running or waiting repairs and erasures
 
     # ---- retention ----
 
@@ -94,16 +107,11 @@ class LogMaintenance:
         return exceeds(options, *amounts(active)) and is_oversized(options, active)
 
     def retain(self, now_ns: int, limit_offset: int) -> int:
-        """Remove the segments that exceed the limits of retention, and return how many.
+        """Remove the segments below `limit_offset` that exceed the retention limits, and return how many.
 
-        If the active segment is too old or too large, it is sealed. So an idle log shrinks, too.
-
-        Arguments:
-            now_ns: the time, ns since the epoch.
-            limit_offset: nothing at or above this offset is removed.
-
-        Raises OSError if a file cannot be deleted: the next call tries again. Raises LogFailedError,
-        LogClosedError.
+        An active segment that is too old or too large is sealed first, so that an idle log shrinks too.
+        Raises LogFailedError, LogClosedError, or OSError if a file cannot be deleted; the next call retries
+        the deletion.
         """
         state = self._state
         with self._lock:
@@ -118,12 +126,12 @@ class LogMaintenance:
     def ends_before(self, offset: int) -> bool:
         """Return whether `drop_before` may have something to do. Does not block."""
         segments = self._state.segments
-        return bool(self._removed) or self._yields_to(
+        return bool(self._removed) or self._is_cut_by(
             segments.sealed[0] if segments.sealed else segments.active, offset
         )
 
-    def _yields_to(self, segment: Segment | SealedSegment, offset: int) -> bool:
-        """Whether a segment is removed or shortened if the log is to begin at an offset."""
+    def _is_cut_by(self, segment: Segment | SealedSegment, offset: int) -> bool:
+        """Return whether a segment must be removed or shortened for the log to begin at `offset`."""
         if segment.base_offset >= min(segment.next_offset, offset):
             return False
         return segment.next_offset <= offset or is_oversized(self._state.options, segment)
@@ -131,21 +139,23 @@ class LogMaintenance:
     def drop_before(self, offset: int) -> int:
         """Remove the segments that end at or before an offset, and return how many.
 
-        A follower removes what its leader has removed. Raises the errors of `retain`.
+        A follower calls this to match its leader's start offset. Raises the errors of `retain`.
         """
         state = self._state
         with self._lock:
             with state.lock:
                 state.check_usable()
                 active = state.segments.active
-                if active.count and self._yields_to(active, offset):
+                if active.count and self._is_cut_by(active, offset):
                     self._writer.roll(time.time_ns())
             self._writer.sync_sealed()
             return self._remove_before(offset)
 
     def _remove_before(self, offset: int) -> int:
-        """Remove the segments that end at or before an offset, and return how many. If the next one is
-        oversized, it is shortened."""
+        """Remove the segments that end at or before `offset`, and return how many.
+
+        If the first remaining segment is oversized, it is shortened.
+        """
         state = self._state
         with state.lock:
             state.check_usable()
@@ -155,15 +165,15 @@ class LogMaintenance:
             durable = unsynced[0][0].base_offset if unsynced else state.segments.active.base_offset
             count = sum(each.next_offset <= min(offset, durable) for each in sealed)
             self._removed += sealed[:count]
-            state.segments = Segments(sealed[count:], state.segments.active)
+            state.segments = SegmentSnapshot(sealed[count:], state.segments.active)
         self._delete_removed()
         first = sealed[count] if count < len(sealed) else None
-        if first is not None and offset < first.next_offset <= durable and self._yields_to(first, offset):
+        if first is not None and offset < first.next_offset <= durable and self._is_cut_by(first, offset):
             self._shorten(first, offset)
         return count
 
     def _shorten(self, sealed: SealedSegment, offset: int) -> None:
-        """Replace the first segment by its batches from that with an offset on. A damaged one stays."""
+        """Replace an intact first segment with a copy that starts at the batch containing `offset`."""
         state, old = self._state, open_segments.get(sealed)
         try:
             position, start = old.boundary(offset)
@@ -176,7 +186,7 @@ class LogMaintenance:
             state.check_usable()
             self._writer.noted_start = None
             note_start(state.directory, start)
-            if read_start(state.directory) != start:  # a start would then find two files with these offsets
+            if read_start(state.directory) != start:  # recovery would find two files with these offsets
                 cleaned.unlink()
                 raise OSError(errno.EIO, "the start of the log cannot be stored", str(state.directory))
             self._writer.noted_start = start
@@ -188,9 +198,11 @@ class LogMaintenance:
                 state.check_usable()
             with state.lock:
                 rest = state.segments.sealed[1:]
-                state.segments = Segments((SealedSegment.of(new, state.codecs), *rest), state.segments.active)
+                state.segments = SegmentSnapshot(
+                    (SealedSegment.of(new, state.codecs), *rest), state.segments.active
+                )
         state.try_write_index(new)
-        self._removed.append(sealed)
+        self._removed += (sealed,)
         self._delete_removed()
 
     def _delete_removed(self) -> None:
@@ -205,11 +217,10 @@ class LogMaintenance:
                     sealed.store.remove(sealed.path)
                     deleted += 1
             finally:
-                del self._removed[:deleted]
+                self._removed = self._removed[deleted:]
 
     def _retained_start(self, now_ns: int) -> int:
-        """Return the offset at which the log should begin at a time (ns). Blocks. Raises OSError,
-        LogError."""
+        """Return the start offset that retention calls for at `now_ns`. Blocks. Raises OSError, LogError."""
         segments, options = self._state.segments, self._state.options
         sealed = segments.sealed
         count = self._count_expired(sealed, now_ns)
@@ -221,12 +232,12 @@ class LogMaintenance:
             try:
                 return first_to_keep(options, open_segments.get(last), later)
             except (CorruptBatchError, FileNotFoundError):
-                # It stays for a repair until the later segments fill the limit.
+                # Keep the damaged segment for repair until the later segments alone exceed the limit.
                 excess -= not exceeds(options, *total(later))
         count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
         return sealed[count - 1].next_offset if count else segments.start
 
-    def _count_old(self, segments: Segments, oldest: int) -> int:
+    def _count_old(self, segments: SegmentSnapshot, oldest: int) -> int:
         corrected = machine_clock.corrected
         created = segments.active.created
         for number in range(len(segments.sealed), 0, -1):
@@ -257,9 +268,9 @@ class LogMaintenance:
     def truncate(self, offset: int) -> int:
         """Remove everything from `offset` on, and return the new next offset.
 
-        That is lower than `offset` if a batch has records on both sides: batches are replicated as a whole.
-        What remains is on disk, and the log continues in a new segment, so removed records cannot reappear.
-        The caller makes sure that the high watermark is not passed. Raises OSError, CorruptBatchError,
+        The result is lower than `offset` if that falls inside a batch, because batches are replicated as a
+        whole. What remains is on disk, and the log continues in a new segment, so removed records cannot
+        reappear. The caller must not truncate below the high watermark. Raises OSError, CorruptBatchError,
         LogFailedError, LogClosedError.
         """
         state, writer = self._state, self._writer
@@ -284,7 +295,7 @@ class LogMaintenance:
             return fresh.next_offset
 
     def begin_at(self, offset: int) -> None:
-        """Remove everything. The log is empty then, and its first record will get this offset.
+        """Remove all records, and make `offset` the offset of the next record.
 
         A crash leaves the log, or a part of it from its beginning, or an empty log that begins at 0 or at
         `offset`. Raises OSError, LogFailedError, LogClosedError.
@@ -306,26 +317,23 @@ class LogMaintenance:
 
     def compact(
         self, now_ns: int, limit_offset: int, throttle: Throttle, *, go_on: bool = False
-    ) -> Compacted:
-        """Compact the sealed segments by key if the options say that it is worth it. Returns what was done.
+    ) -> CompactionResult:
+        """Compact the sealed segments by key if they are dirty enough, and return the result.
 
-        Arguments:
-            now_ns: the time, ns since the epoch.
-            limit_offset: nothing at or above this offset is removed: one more than the high watermark.
-            throttle: limits the rate of reads and writes. If it is stopped, this raises CleaningStoppedError.
-            go_on: the last call was not finished.
+        `limit_offset` is the high watermark plus one; nothing at or above it is removed. `go_on` means that
+        the last call was unfinished.
 
-        Raises CleaningStoppedError; OSError if the disk is full or fails: the log is usable, and may be
-        compacted in part; LogFailedError, LogClosedError.
+        Raises CleaningStoppedError if `throttle` is stopped, LogFailedError, LogClosedError, or OSError if
+        the disk is full or fails. After an OSError the log is still usable, and may be partly compacted.
         """
         with self._lock:
             return self._compaction(throttle, self._check_compactable).run(now_ns, limit_offset, go_on=go_on)
 
     def _compaction(self, throttle: Throttle, check_usable: Callable[[], None]) -> Compaction:
-        """Sync the sealed segments, and return a run over them."""
+        """Sync the sealed segments, and return a compaction run over them."""
         state, writer = self._state, self._writer
         writer.sync_sealed()
-        with writer.sync_lock, state.lock:  # so nobody is writing an index file of these segments
+        with writer.sync_lock, state.lock:  # wait for any index write of these segments
             state.check_usable()
             durable = len(state.segments.sealed) - len(writer.unsynced)
             sealed = state.segments.sealed[:durable]
@@ -340,15 +348,16 @@ class LogMaintenance:
         )
 
     def _check_compactable(self) -> None:
-        """A repair or an erasure interrupts a compaction, because somebody waits for it."""
+        """Interrupt the compaction if a repair or an erasure is waiting, since those are more urgent."""
         self._state.check_usable()
         if self._urgent:
             raise CleaningStoppedError(
-                f"{self._state.directory}: compaction ends for a repair or an erasure; the next run goes on"
+                f"{self._state.directory}: compaction was interrupted by a repair or an erasure, and will "
+                "resume"
             )
 
     def _install(self, old: Sequence[SealedSegment], new: Sequence[tuple[SealedSegment, Segment]]) -> None:
-        """Replace neighbours, on disk and for readers. The last new segment is still a `.cleaned` file."""
+        """Replace adjacent segments, on disk and for readers. The last new one is still a `.cleaned` file."""
         state = self._state
         latest, written = new[-1]
         with self._reader.opening:
@@ -357,15 +366,14 @@ class LogMaintenance:
                 for step in swap_steps(latest.path, written.end_offset):
                     step()
             except OSError as error:
-                # Some files may be gone and the new one not in its place. Only recovery can decide what that
-                # means.
+                # Old files may be gone while the new one is not in place. Only recovery can resolve that.
                 state.failed = error
                 state.check_usable()
             with state.lock:
                 sealed = state.segments.sealed
                 at = sealed.index(old[0])
                 replaced = (*sealed[:at], *(each for each, _ in new), *sealed[at + len(old) :])
-                state.segments = Segments(replaced, state.segments.active)
+                state.segments = SegmentSnapshot(replaced, state.segments.active)
                 for each, _ in new:
                     state.attributes |= each.summary.attributes
             for each, opened in new:
@@ -374,8 +382,8 @@ class LogMaintenance:
                 open_segments.forget(each)
 
     @contextmanager
-    def _before_compaction(self) -> Iterator[None]:
-        """Hold the lock. A compaction that has it ends early."""
+    def _preempting_compaction(self) -> Iterator[None]:
+        """Take the maintenance lock, interrupting a compaction that holds it."""
         with self._state.lock:
             self._urgent += 1
         try:
@@ -386,7 +394,7 @@ class LogMaintenance:
                 self._urgent -= 1
 
     def _seal(self, offset: int) -> Segment:
-        """Seal the active segment if it has this offset. Returns the active one."""
+        """Seal the active segment if it contains `offset`. Return the segment that is active afterwards."""
         with self._state.lock:
             self._state.check_usable()
             active = self._writer.open_active()
@@ -396,11 +404,11 @@ class LogMaintenance:
 
     # ---- erasure ----
 
-    def erase(self, offsets: Sequence[int], throttle: Throttle) -> Erased:
+    def erase(self, offsets: Sequence[int], throttle: Throttle) -> ErasureResult:
         """Remove the records at these offsets from the files, durably. The offsets stay empty.
 
-        Offsets without a record cost a short read. Raises the errors of `compact`. Some records may be
-        erased then.
+        Offsets without a record cost a short read. Raises the errors of `compact`. After an error, some of
+        the records may already be erased.
         """
         state = self._state
 
@@ -408,7 +416,7 @@ class LogMaintenance:
             self._seal(offset)
             return self._compaction(throttle, state.check_usable)
 
-        with self._before_compaction():
+        with self._preempting_compaction():
             state.check_usable()
             self._delete_removed()
             if any(offset < state.segments.start for offset in offsets):
@@ -418,16 +426,13 @@ class LogMaintenance:
     # ---- repair ----
 
     def fill(self, offset: int, copied: Sequence[Copied]) -> list[Damage]:
-        """Replace damaged offsets by those of another replica.
+        """Repair the segment that contains `offset` with batches from another replica.
 
-        Arguments:
-            offset: an offset in the segment to repair.
-            copied: committed offsets in their order. What is not damaged here is not replaced.
-
-        Returns what is still damaged in the segment. Raises RangeMismatchError if something does not belong
-        there; OSError, with the log usable and nothing lost; LogFailedError, LogClosedError.
+        `copied` holds committed ranges in offset order; only those that are damaged here are used. Returns
+        the damage that remains in the segment. Raises RangeMismatchError if a batch does not fit,
+        LogFailedError, LogClosedError, or OSError, after which the log is still usable and nothing is lost.
         """
-        with self._before_compaction():
+        with self._preempting_compaction():
             try:
                 return self._fill(offset, copied)
             finally:
@@ -437,7 +442,7 @@ class LogMaintenance:
         state, writer = self._state, self._writer
         active = self._seal(offset)
         writer.sync_sealed()
-        with writer.sync_lock:  # so nobody is writing an index file of the segment
+        with writer.sync_lock:  # wait for any index write of the segment
             segments = state.segments
         sealed = segments.holder(offset) if offset >= segments.start else None
         if sealed is None:
@@ -457,7 +462,7 @@ class LogMaintenance:
         state = self._state
         sealed = [SealedSegment.of(each, state.codecs) for each in new]
         self._install([old], list(zip(sealed, new, strict=True)))
-        # If every batch was lost, the log has not known its last epoch.
+        # If every batch was lost, the log did not know its last epoch until now.
         state.segments.active.follow(new[-1].last_epoch)
         for each in new:
             if not each.holes:

@@ -12,9 +12,9 @@ MAX_SEGMENT_BYTES = (1 << 31) - 1  # positions in a segment must fit 32 bits, th
 
 MIN_COMPACT_MEMORY_BYTES = 1024
 
-# Retention removes whole segments, so a limit by bytes or messages is spread over this many of them.
+# Retention removes whole segments, so a limit by bytes or messages is spread over this many segments.
 SEGMENTS_PER_LIMIT = 4
-# A limit does not end a segment below this size, because each new one costs several syncs.
+# A retention limit never seals a segment below this size, because each new segment costs several syncs.
 MIN_LIMITED_SEGMENT_BYTES = 1 << 20
 
 
@@ -31,17 +31,16 @@ class LogOptions:
         retention_max_age_ns: a segment is removed when its last record has this age.
         preallocate_bytes: the maximum space that is allocated after the data.
         compression: none, lz4 or zstd, for new batches.
-        encryption: whether new segments are encrypted.
-        compact: whether the log is compacted by key.
+        encryption, compact: whether new segments are encrypted, and whether the log is compacted by key.
         compact_min_dirty_ratio: 0 to 1. Compaction runs if at least this part of the sealed bytes is new.
         compact_min_lag_ns: younger records are never removed.
         compact_max_lag_ns: compaction runs if a new sealed record has this age.
         tombstones: whether a record with a key and without a value deletes its key. Otherwise it stays like
             any other record. Most clients cannot distinguish an empty value from none.
         tombstone_retention_ns: how long a tombstone stays after it became part of the clean part.
-        compact_memory_bytes: the maximum memory for the map of keys, 32 bytes for each. The next run
-            continues with other keys.
-        dedup_window_ns: how long the log knows the ids of its messages (`Log.known`).
+        compact_memory_bytes: the memory limit of compaction's key map, at 32 bytes per key. Keys that do not
+            fit are left for the next run.
+        dedup_window_ns: how long the log remembers message ids (`Log.known`).
         dedup_max_bytes: the maximum memory for these ids, 36 bytes for each.
 
     Raises ValueError with the name of an option that is out of range.
@@ -67,7 +66,7 @@ class LogOptions:
 
     @cached_property
     def segment_bytes(self) -> int:
-        """The size at which a segment ends."""
+        """The size at which a segment is sealed."""
         if not self.retention_max_bytes:
             return self.segment_max_bytes
         share = max(self.retention_max_bytes // SEGMENTS_PER_LIMIT, MIN_LIMITED_SEGMENT_BYTES)
@@ -75,12 +74,12 @@ class LogOptions:
 
     @property
     def limited_segment_bytes(self) -> int:
-        """The size at which a segment ends that has `segment_messages`."""
+        """The size at which a segment is sealed once it holds `segment_messages` messages."""
         return min(self.segment_bytes, MIN_LIMITED_SEGMENT_BYTES)
 
     @cached_property
     def segment_messages(self) -> float:
-        """The number of messages from which a segment ends at `MIN_LIMITED_SEGMENT_BYTES` already."""
+        """The message count from which a segment is sealed early, at `limited_segment_bytes`."""
         return ceil(self.retention_max_messages / SEGMENTS_PER_LIMIT) or inf
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
-"""Reading a range of offsets for another replica, in whose log it is damaged.
+"""Reads a range of offsets for another replica that needs it to repair its damaged log.
 
-The range comes in pieces. A piece has all that this log has of its offsets, or says that they are damaged
-here as well, so that the other replica can ask somebody else for exactly these.
+The range is returned in pieces. Each piece either contains all batches that this log has for its offsets, or
+marks those offsets as damaged here too, so that the other replica can request exactly those from a third one.
 
 Invariant: offsets count as removed only if retention or compaction has removed their records here.
 """
@@ -18,10 +18,10 @@ _MAX_EPOCH = (1 << 64) - 1
 
 @dataclass(frozen=True)
 class Piece:
-    """The offsets from `first` on and below `next_offset`.
+    """The content of a log for the offsets in [`first`, `next_offset`).
 
-    `batches` are for `ReceivedBatches`. They are empty if all records were removed, or if `damaged` says that
-    the offsets are damaged here.
+    `batches` is input for `ReceivedBatches`. It is empty if all records were removed, or if the range is
+    `damaged` in this log.
     """
 
     first: int
@@ -31,15 +31,11 @@ class Piece:
 
 
 def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[Piece]:
-    """Return the offsets from `first` on and below `following`, or the beginning of them. Blocks.
+    """Return the pieces for the offsets in [`first`, `following`), or for a prefix of that range. Blocks.
 
-    All batches without records at `first` and at `following` are included.
-
-    Arguments:
-        following: at most the end of the log.
-        max_bytes: the maximum size of all batches. The first one may be larger.
-
-    Raises OSError, LogError.
+    `following` must not be past the end of the log. Batches without records at `first` and at `following` are
+    included. The batches total at most `max_bytes`, except that the first may be larger. Raises OSError or
+    LogError.
     """
     assert following <= log.next_offset, (following, log)
     pieces: list[Piece] = []
@@ -71,7 +67,7 @@ def _end_of_damage(log: Log, offset: int, following: int) -> int:
 
 
 def _within(payload: bytes, first: int, following: int, last: int) -> tuple[Piece, int]:
-    """Return the part of some batches in a range, and the epoch of its last batch, otherwise `last`."""
+    """Return the piece of `payload` that lies in a range, and the epoch of its last batch (or `last`)."""
     batches = ReceivedBatches(payload, first)
     start = end = 0
     place = first

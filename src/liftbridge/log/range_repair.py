@@ -1,19 +1,20 @@
-"""Putting offsets that another replica has in the place of damaged ones.
+"""Repairs damaged offsets with batches that were copied from another replica.
 
-A damaged segment is written anew: what is good in it, byte for byte, and in its holes what the other replica
-has stored there. Offsets whose records were removed there are removed here. Offsets that are missing at the
-end of a segment, as when the next file is lost, get a file of their own. So no file outgrows the others,
-however much is missing.
+A damaged segment is rewritten with its intact batches, byte for byte, and with the other replica's batches in
+its holes. Records that the other replica has removed are removed here too. Offsets that are missing at the
+end of a segment, for example because the next file is lost, get a file of their own, so no file grows too
+large, however much is missing.
 
-The new files are sparse segments (`header.py`), because the batch behind a repaired one once followed
-another. `segment_swap.py` installs them. Received batches are encrypted with the key of this log.
+The new files are sparse segments (`header.py`), because the batch after a repaired one has the CRC of a
+different predecessor. `segment_swap.py` installs them. Received batches are encrypted with the key of this
+log.
 
 Invariants:
 
 - Only offsets in holes are replaced.
 - A received batch has a valid checksum, follows the one before it, and has a leader epoch between those
   around it.
-- What stays damaged stays a hole: where its bytes were, the new file has `LOST`, which is no batch.
+- A range that cannot be repaired stays a hole: the new file has the marker `LOST` in place of its bytes.
 - Before a new file takes the place of an old one, it was read back and synced.
 - After a crash at any step, each segment is as it was, or repaired.
 """
@@ -38,8 +39,8 @@ from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import (
     LOST,
     MAX_TIMESTAMP,
-    Before,
-    Codecs,
+    CodecSource,
+    PrecedingBatch,
     SealedSegment,
     has_valid_header,
     key_slots,
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
 _MAX_EPOCH = (1 << 64) - 1
 MISSING = "what comes before the next file is missing"
-# A new file is synced after so many bytes. One long sync at its end would delay the syncs of all logs.
+# Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
 _SYNC_BYTES = 16 << 20
 
 
@@ -65,11 +66,9 @@ class RangeMismatchError(LogError):
 
 @dataclass(frozen=True)
 class Copied:
-    """All batches of another replica in a range of offsets.
+    """All batches that another replica has for the offsets in [`first`, `next_offset`).
 
-    Attributes:
-        first, next_offset: the range, from the first on and below the second.
-        batches: None if all records of the range were removed there.
+    `batches` is None if that replica has removed all records of the range.
     """
 
     first: int
@@ -78,17 +77,18 @@ class Copied:
 
 
 @dataclass(frozen=True)
-class Bounds:
-    """The epoch and timestamp of the next batch after a hole. Batches in the hole have no larger ones."""
+class HoleBounds:
+    """The epoch and timestamp of the first batch after a hole, which bound the batches inside the hole."""
 
     epoch: int = _MAX_EPOCH
     timestamp: int = MAX_TIMESTAMP
 
 
 def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[Segment | None, list[Damage]]:
-    """Read a whole segment. Returns the open segment, or None if its file is missing, and its damage.
+    """Scan a whole segment. Return the open segment (None if it is unreadable) and its damage.
 
-    `last_crc` is that of the batch before it, if the first batch has to follow it. Raises OSError, LogError.
+    If `last_crc` is given, the first batch must name it as the CRC of its predecessor. Raises OSError,
+    LogError.
     """
     try:
         segment = sealed.open(believe_index=False, last_crc=last_crc)
@@ -114,7 +114,7 @@ def damage_of(segment: Segment) -> list[Damage]:
     ]
 
 
-def first_bounds(sealed: Iterable[SealedSegment], active: Segment) -> Bounds:
+def first_bounds(sealed: Iterable[SealedSegment], active: Segment) -> HoleBounds:
     """Return the bounds that the first undamaged batch in these segments sets for everything before them."""
     for each in sealed:
         with suppress(FileNotFoundError):
@@ -130,31 +130,29 @@ def first_bounds(sealed: Iterable[SealedSegment], active: Segment) -> Bounds:
     with suppress(CorruptBatchError):
         if active.end > SEGMENT_HEADER_BYTES:
             return _bounds_at(active, SEGMENT_HEADER_BYTES)
-    return Bounds()
+    return HoleBounds()
 
 
-def _bounds_at(segment: Segment, position: int) -> Bounds:
+def _bounds_at(segment: Segment, position: int) -> HoleBounds:
     _, _, epoch, timestamp, _ = segment.batch_at(position)
-    return Bounds(epoch, timestamp)
+    return HoleBounds(epoch, timestamp)
 
 
 @dataclass
 class RangeRepair:
-    """The repair of one segment. Meanwhile nobody else replaces or removes it.
+    """The repair of one sealed segment. No other code may replace or remove the segment meanwhile.
 
     Arguments:
-        log: the log.
-        sealed: the segment.
         before: the last batch before the segment.
-        behind: the bounds that the next segments set.
+        behind: the bounds set by the first batch after the segment.
         install: replaces a sealed segment by open ones, and returns the first of them sealed. The last one is
             still a `.cleaned` file.
     """
 
     log: LogState
     sealed: SealedSegment
-    before: Before
-    behind: Bounds
+    before: PrecedingBatch
+    behind: HoleBounds
     install: Callable[[SealedSegment, Sequence[Segment]], SealedSegment]
 
     def run(self, copied: Sequence[Copied]) -> list[Damage]:
@@ -176,7 +174,7 @@ class RangeRepair:
             front = self._write(old, self.before, self.sealed.base_offset, start, inside)
         if missing:  # they get their own file
             empty = old is None or old.end == SEGMENT_HEADER_BYTES
-            before = self.before if old is None or empty else Before.of(front or old)
+            before = self.before if old is None or empty else PrecedingBatch.of(front or old)
             try:
                 added = self._write(None, before, start, missing[-1].next_offset, missing)
             except BaseException:
@@ -209,10 +207,9 @@ class RangeRepair:
     # ---- writing ----
 
     def _write(
-        self, old: Segment | None, before: Before, first: int, end: int, copied: Sequence[Copied]
+        self, old: Segment | None, before: PrecedingBatch, first: int, end: int, copied: Sequence[Copied]
     ) -> Segment:
-        """Write a `.cleaned` file for the offsets from `first` on and below `end`. The batch `before`
-        precedes them.
+        """Write a `.cleaned` file for the offsets in [`first`, `end`), which follow the batch `before`.
 
         Returns its segment, which is synced and was read back.
         """
@@ -227,7 +224,7 @@ class RangeRepair:
             raise
 
     def _write_file(
-        self, old: Segment | None, before: Before, path: Path, end: int, copied: Sequence[Copied]
+        self, old: Segment | None, before: PrecedingBatch, path: Path, end: int, copied: Sequence[Copied]
     ) -> Segment:
         codec: BodyCodec | None
         if old is None:
@@ -240,7 +237,7 @@ class RangeRepair:
         segment = Segment(fd, path, first, end_offset=end, codec=codec, **vars(before))
         segment.created = header.created
         write_all(fd, header.encode(slots), 0)
-        writer = _Writer(segment, self.log.codecs)
+        writer = _SparseSegmentWriter(segment, self.log.codecs)
         if old is None:
             writer.fill(first, end, copied, self.behind)
         else:
@@ -258,10 +255,10 @@ def _lies_in(copied: Copied, hole: Damage) -> bool:
 
 
 def _is_outdated(old: Segment, start: int, inside: Sequence[Copied], missing: Sequence[Copied]) -> bool:
-    """Return whether a segment has to be written again. Its batches end at the offset `start`.
+    """Return whether a segment, whose batches end at the offset `start`, has to be rewritten.
 
-    The reasons are copied batches for its holes, a damaged header, and damaged batches without records. A new
-    file after it must follow its last undamaged batch.
+    It does if there are copied batches for its holes, if its header or a batch without records is damaged, or
+    if a new file must directly follow its last intact batch.
     """
     if inside or any(hole[0] == hole[1] for hole in old.holes):
         return True
@@ -271,7 +268,7 @@ def _is_outdated(old: Segment, start: int, inside: Sequence[Copied], missing: Se
 
 
 def undamaged_parts(old: Segment) -> Iterator[tuple[int, int, tuple[int, int, int, int, str] | None]]:
-    """Yield the undamaged parts of a file (positions) with the hole after each, without that at its end."""
+    """Yield each intact byte range of a file with the hole that follows it, omitting a hole at the end."""
     start = SEGMENT_HEADER_BYTES
     for hole in old.holes:
         if hole[2] >= old.end:
@@ -282,10 +279,10 @@ def undamaged_parts(old: Segment) -> Iterator[tuple[int, int, tuple[int, int, in
         yield start, old.end, None
 
 
-class _Writer:
-    """Writes the batches of a sparse segment, and checks them as a start does."""
+class _SparseSegmentWriter:
+    """A writer of a sparse segment that validates each batch as recovery would."""
 
-    def __init__(self, segment: Segment, codecs: Codecs) -> None:
+    def __init__(self, segment: Segment, codecs: CodecSource) -> None:
         self._segment = segment
         self._codecs = codecs
         self._fd = segment.fileno()
@@ -310,45 +307,45 @@ class _Writer:
                 self._put(piece)
             self._check()
 
-    def fill(self, first: int, following: int, copied: Iterable[Copied], behind: Bounds) -> None:
+    def fill(self, first: int, following: int, copied: Iterable[Copied], behind: HoleBounds) -> None:
         """Write the received batches of a hole, and mark the other offsets as lost."""
         place = first
         for each in copied:
             if place <= each.first <= each.next_offset <= following:
-                self._lose(place, each.first)
+                self._mark_lost(place, each.first)
                 if self._lost_last:  # otherwise the lost range would reach to the next batch
-                    self._remove(
+                    self._write_gap(
                         each.first, each.next_offset if each.batches is None else each.batches.base_offset(0)
                     )
                 if each.batches is not None:
                     self._receive(each, each.batches, behind)
                 place = each.next_offset
-        self._lose(place, following)
+        self._mark_lost(place, following)
 
-    def _remove(self, first: int, following: int) -> None:
+    def _write_gap(self, first: int, following: int) -> None:
         segment = self._segment
         if first < following:
             self._put(gap_batches(first, following, segment.last_epoch, segment.last_timestamp))
             self._check()
 
-    def _lose(self, first: int, following: int) -> None:
+    def _mark_lost(self, first: int, following: int) -> None:
         if first == following:
             return
         if self._lost_last:
             self._lost[-1] = (self._lost[-1][0], following)
             return
-        if self._segment.next_offset < first:  # otherwise it would begin at the last batch
-            self._remove(self._segment.next_offset, first)
+        if self._segment.next_offset < first:  # otherwise the hole would begin at the last batch
+            self._write_gap(self._segment.next_offset, first)
         self._put(LOST)
         self._lost.append((first, following))
         self._lost_last = True
 
-    def _receive(self, copied: Copied, batches: ReceivedBatches, behind: Bounds) -> None:
+    def _receive(self, copied: Copied, batches: ReceivedBatches, behind: HoleBounds) -> None:
         segment = self._segment
         for number, (_, following, epoch, _) in enumerate(batches):
             base = batches.base_offset(number)
             if base == following and (epoch <= segment.last_epoch or epoch >= behind.epoch):
-                continue  # the start of an epoch, which the log has next to the hole
+                continue  # an epoch marker that the log already has next to the hole
             if not copied.first <= base <= following <= copied.next_offset:
                 raise RangeMismatchError(
                     f"{segment.path}: a batch with the offsets {base} to {following - 1} was received for "

@@ -1,19 +1,19 @@
 """Reads a log: messages for subscribers, batches for other replicas, and offsets by time.
 
-A sealed segment says which store has its bytes (`segment_store.py`). The reader asks the store for ranges of
-bytes, and does not know where they are.
+The reader gets the bytes of a sealed segment from that segment's store (`segment_store.py`), and does not
+know where they are kept.
 
 Threads: any thread may read at any time. With `nowait`, a read does not block, so the event loop can use it.
 It raises BlockingIOError if it would have to wait, and the caller repeats it in a worker thread.
 
-A read uses one value of `LogState.segments`. If a segment was removed or replaced meanwhile, it starts again
-with the current one.
+A read works on one snapshot of `LogState.segments`. If a segment is removed or replaced meanwhile, the read
+restarts with the current snapshot.
 
-Reads of messages skip erased offsets, whether the files still have them or not. Other replicas get what the
-files have, and erase it themselves.
+Reads of messages skip erased offsets, whether the files still have them or not. Other replicas get the stored
+batches unfiltered, and apply the erasures themselves.
 
-Damage is local. What recovery or a read finds damaged is a hole in the offsets. Reads there raise
-CorruptBatchError, and all other reads continue.
+Damage is local. A range that recovery or a read finds damaged becomes a hole in the offsets. Reads there
+raise CorruptBatchError, and all other reads continue.
 """
 
 from __future__ import annotations
@@ -42,29 +42,37 @@ from liftbridge.log.files import PIECE_BYTES, index_path
 from liftbridge.log.layout import BATCH_HEADER
 from liftbridge.log.range_repair import damage_of, examine
 from liftbridge.log.recovery import Damage
-from liftbridge.log.segments import MAX_TIMESTAMP, Before, SealedSegment, open_segments, open_source, scan_to
-from liftbridge.log.state import LogState, Segments
-from liftbridge.log.summaries import Forecast, Summaries
+from liftbridge.log.segments import (
+    MAX_TIMESTAMP,
+    PrecedingBatch,
+    SealedSegment,
+    open_segments,
+    open_source,
+    scan_to,
+)
+from liftbridge.log.state import LogState, SegmentSnapshot
+from liftbridge.log.summaries import ChunkSummaries, MatchForecast
 from liftbridge.log.writer import LogWriter
 
 DEFAULT_READ_BYTES = 262144
 
 
 class LogReader:
-    """The reads of one log.
+    """The read operations of one log.
 
-    Attributes:
-        opening: held while a sealed segment is opened, and while compaction or repair replaces files. So
-            nobody opens a file under the name of another one.
+    The lock `opening` is held while a sealed segment is opened, and while compaction or repair replaces
+    files, so that a reader never opens a replacement file in place of the one that it expects.
     """
+
+    __slots__ = ("_state", "_summaries", "_writer", "opening")
 
     def __init__(self, state: LogState, writer: LogWriter) -> None:
         self._state = state
         self._writer = writer
         self.opening = threading.Lock()
-        self._summaries = Summaries(state, self.opening)
+        self._summaries = ChunkSummaries(state, self.opening)
 
-    def _open_holder(self, segments: Segments, offset: int, nowait: bool) -> Segment | None:
+    def _open_segment_at(self, segments: SegmentSnapshot, offset: int, nowait: bool) -> Segment | None:
         """Return the open segment with this offset, or None if `segments` is outdated."""
         state = self._state
         if state.closed:
@@ -84,10 +92,10 @@ class LogReader:
             except FileNotFoundError:
                 if sealed not in state.segments.sealed:
                     return None
-                raise _missing(sealed) from None
+                raise _missing_file_error(sealed) from None
 
-    def _prepare(self, segments: Segments, sealed: SealedSegment, opened: Segment) -> Segment:
-        """Tell a segment what it needs to decide which of its records have expired."""
+    def _prepare(self, segments: SegmentSnapshot, sealed: SealedSegment, opened: Segment) -> Segment:
+        """Give a segment the time bound that it needs to decide which of its records have expired."""
         if sealed.summary.attributes & ATTRIBUTE_EXPIRY:
             opened.stored_until = segments.stored_until(sealed)
         return opened
@@ -101,10 +109,15 @@ class LogReader:
         self._writer.wake()
         return None
 
-    def _past_damage(
-        self, segments: Segments, offset: int, segment: Segment, nowait: bool, read: Callable[[Segment], Any]
+    def _read_around_damage(
+        self,
+        segments: SegmentSnapshot,
+        offset: int,
+        segment: Segment,
+        nowait: bool,
+        read: Callable[[Segment], Any],
     ) -> Any:
-        """Return `read(segment)`. After damage, try again with a scan, which shows where the damage ends."""
+        """Return `read(segment)`. If that hits damage, scan the segment to find its holes, and retry."""
         try:
             return read(segment)
         except CorruptBatchError:
@@ -118,7 +131,7 @@ class LogReader:
             try:
                 scanned = sealed.open(believe_index=False)
             except FileNotFoundError:
-                raise _missing(sealed) from None
+                raise _missing_file_error(sealed) from None
             open_segments.keep(sealed, scanned)
             return read(scanned)
 
@@ -138,9 +151,8 @@ class LogReader:
             limit: the read ends before this offset.
             prefix: encoded fields of Message that every message gets (stream, partition).
             max_bytes: approximate size of the result. It has at least one record, if there is any.
-            nowait: raise BlockingIOError instead of waiting for the disk.
-            only: return only records that pass this filter. The read then checks a few times `max_bytes`
-                at most, in one segment, so it is short even if none passes.
+            only: return only records that pass this filter. The read then examines at most a few times
+                `max_bytes`, in one segment, so it is short even if no record passes.
 
         Without records in the range, the result is empty, and the offset is `limit` or past the end. It is
         also empty after a long part of the log without records, and the next read continues there. Raises
@@ -157,11 +169,11 @@ class LogReader:
                 if end == offset:
                     offset += 1
                     continue
-            segment = self._open_holder(segments, offset, nowait)
+            segment = self._open_segment_at(segments, offset, nowait)
             if segment is None:
                 continue
             read = methodcaller("read_frames", offset, end, prefix, max_bytes, nowait, 0, only)
-            frames, following = self._past_damage(segments, offset, segment, nowait, read)
+            frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following > offset, "a read must make progress"
             if frames or following < min(end, segment.next_offset) or only is not None:
                 return frames, following
@@ -176,11 +188,10 @@ class LogReader:
         nowait: bool = False,
         only: RecordFilter | None = None,
     ) -> tuple[bytes, int]:
-        """Return records from `offset` down to `floor`, the newest first, and the offset at which to
-        continue.
+        """Return records from `offset` down to `floor`, newest first, and the offset at which to continue.
 
-        If that offset is below `floor` or the start of the log, there are no more. Otherwise as
-        `read_frames`.
+        There are no more records if the returned offset is below `floor` or below the start of the log. The
+        other arguments and the errors are those of `read_frames`.
         """
         while True:
             segments = self._state.segments
@@ -193,11 +204,11 @@ class LogReader:
                 if lowest > offset:
                     offset -= 1
                     continue
-            segment = self._open_holder(segments, offset, nowait)
+            segment = self._open_segment_at(segments, offset, nowait)
             if segment is None:
                 continue
             read = methodcaller("read_frames_reverse", offset, lowest, prefix, max_bytes, nowait, 0, only)
-            frames, following = self._past_damage(segments, offset, segment, nowait, read)
+            frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following < offset, "a read must make progress"
             if lowest > floor:
                 following = max(following, lowest - 1)  # the segment skips all that is below its floor
@@ -205,17 +216,17 @@ class LogReader:
                 return frames, following
             offset = following
 
-    def forecast(self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool) -> Forecast:
-        """Return `Summaries.forecast` for the segment in which a read of these offsets begins.
+    def forecast(self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool) -> MatchForecast:
+        """Return `ChunkSummaries.forecast` for the segment in which a read of these offsets begins.
 
         It is empty if the log does not have that offset. Raises the errors of `read_frames`.
         """
         offset = wanted[-1 if reverse else 0]
         while (segments := self._state.segments).start <= offset < segments.active.next_offset:
-            segment = self._open_holder(segments, offset, nowait)
+            segment = self._open_segment_at(segments, offset, nowait)
             if segment is not None:
                 return self._summaries.forecast(segment, wanted, only, reverse=reverse, nowait=nowait)
-        return Forecast()
+        return MatchForecast()
 
     def read_batches(
         self, offset: int, epoch: int, max_bytes: int = DEFAULT_READ_BYTES, nowait: bool = False
@@ -226,7 +237,6 @@ class LogReader:
             offset, epoch: the end of the replica's log, and the leader epoch of its last batch. The replica
                 already has the batches without records at this offset up to this epoch.
             max_bytes: maximum size of the result. The first batch may be larger.
-            nowait: raise BlockingIOError instead of waiting for the disk.
 
         Returns the bytes, as `ReceivedBatches` takes them, and for each batch its first offset, the offset
         after it, its leader epoch and size. At the end of the log, both are empty. Encrypted batches are
@@ -240,11 +250,11 @@ class LogReader:
             if not self._state.closed and offset >= active.next_offset and epoch >= active.last_epoch:
                 return b"", []  # without opening the file of an idle log
             place = max(place, segments.start)
-            segment = self._open_holder(segments, place, nowait)
+            segment = self._open_segment_at(segments, place, nowait)
             if segment is None:
                 continue
             read = methodcaller("read_batches", place, epoch, max_bytes, nowait)
-            payload, described = self._past_damage(segments, place, segment, nowait, read)
+            payload, described = self._read_around_damage(segments, place, segment, nowait, read)
             if described:
                 # Retention or compaction has removed the offsets before the first batch.
                 described[0] = (offset, *described[0][1:])
@@ -254,11 +264,10 @@ class LogReader:
             place = segment.next_offset
 
     def offset_at_or_after(self, timestamp_ns: int, *, strict: bool = False) -> int:
-        """Return the offset of the first record that is not older than a time (ns), otherwise the next offset
-        of the log.
+        """Return the first offset whose timestamp is at least `timestamp_ns`, or else the log's next offset.
 
-        If a damaged record may be the first one, `strict` raises CorruptBatchError. Otherwise the result is
-        the first readable one. Blocks. Raises CorruptBatchError, OSError, LogClosedError.
+        If the answer could lie in a damaged range, `strict` raises CorruptBatchError; without `strict`, the
+        first readable offset is returned. Blocks. Raises CorruptBatchError, OSError, LogClosedError.
         """
         while True:
             segments = self._state.segments
@@ -269,17 +278,17 @@ class LogReader:
             if found is not None:
                 return found
 
-    def _search(self, segments: Segments, at: int, timestamp_ns: int, strict: bool) -> int | None:
-        """Return the first record since a time, in the segments from `at` on. None if they are outdated."""
+    def _search(self, segments: SegmentSnapshot, at: int, timestamp_ns: int, strict: bool) -> int | None:
+        """Search the segments from index `at` on for a timestamp. Return None if `segments` is outdated."""
         search = partial(_find_time, timestamp_ns, strict)
         for sealed in (*segments.sealed[at:], None):
             if sealed is not None and sealed.older_than <= timestamp_ns:
                 continue
             offset = segments.active.base_offset if sealed is None else sealed.base_offset
-            segment = self._open_holder(segments, offset, nowait=False)
+            segment = self._open_segment_at(segments, offset, nowait=False)
             if segment is None:
                 return None
-            found: int = self._past_damage(segments, offset, segment, False, search)
+            found: int = self._read_around_damage(segments, offset, segment, False, search)
             if found >= 0:
                 return found
             if sealed is not None:
@@ -301,9 +310,9 @@ class LogReader:
     # ---- for repair ----
 
     def digests(self, offset: int, limit: int, max_bytes: int) -> tuple[bytes, int, int]:
-        """Return digests of the messages from `offset` on and below `limit`. Blocks.
+        """Return digests of the messages in [`offset`, `limit`). Blocks.
 
-        The result ends after about `max_bytes`, or at the end of a segment. Returns also the offset at which
+        The result ends after about `max_bytes`, or at the end of a segment. Also returns the offset at which
         to continue, and about how many bytes were read. Raises CorruptBatchError, OSError, LogClosedError.
         """
         while True:
@@ -311,10 +320,10 @@ class LogReader:
             place = max(offset, segments.start)
             if place >= min(limit, segments.active.next_offset):
                 return b"", limit, 0
-            segment = self._open_holder(segments, place, nowait=False)
+            segment = self._open_segment_at(segments, place, nowait=False)
             if segment is not None:
                 read = partial(message_digests, first=place, limit=limit, max_bytes=max_bytes)
-                digests, following = self._past_damage(segments, place, segment, False, read)
+                digests, following = self._read_around_damage(segments, place, segment, False, read)
                 return digests, following, min(max_bytes, segment.end)
 
     def has(self, offset: int) -> bool:
@@ -333,7 +342,7 @@ class LogReader:
             segments = self._state.segments
             if not segments.start <= offset < segments.active.next_offset:
                 return None
-            if (segment := self._open_holder(segments, offset, nowait=False)) is not None:
+            if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
                 break
         position, _ = segment.boundary(offset)
         while position < segment.end:
@@ -355,7 +364,7 @@ class LogReader:
                 return []
             sealed = segments.holder(offset)
             if sealed is None:
-                active = self._open_holder(segments, offset, nowait=False)
+                active = self._open_segment_at(segments, offset, nowait=False)
                 found = None if active is None else damage_of(_scan_active(active))
             else:
                 found = examine(sealed, segments.before(sealed).last_crc)[1]
@@ -377,7 +386,7 @@ class LogReader:
         if sealed not in segments.sealed:
             return []
         before = segments.before(sealed)
-        if not _scan_in_pieces(sealed, before, spend):
+        if not _scan_incrementally(sealed, before, spend):
             return examine(sealed, before.last_crc)[1]
         with suppress(OSError):  # the next start writes a missing index file
             os.utime(index_path(sealed.path), (now, now))
@@ -395,8 +404,8 @@ class LogReader:
     def has_last_timestamp(self, sealed: SealedSegment) -> bool:
         """Return whether the last timestamp of a segment is that of one of its records.
 
-        Otherwise it is that of an earlier record. This is possible only if the segment was created later: the
-        clock had been set back, or the segment was copied from another server.
+        If not, the timestamp was inherited from an earlier record. That is possible only if the clock had
+        been set back, or the segment was copied from another server.
         """
         last = sealed.summary.last_timestamp
         if machine_clock.corrected(sealed.created) <= last + CLOCK_TOLERANCE_NS:
@@ -410,7 +419,7 @@ class LogReader:
         return sealed.older_than > last
 
 
-def _scan_in_pieces(sealed: SealedSegment, before: Before, spend: Callable[[int], None]) -> bool:
+def _scan_incrementally(sealed: SealedSegment, before: PrecedingBatch, spend: Callable[[int], None]) -> bool:
     """Scan a segment. Returns whether it is undamaged."""
     try:
         segment, header = open_source(sealed.store.open(sealed.path), sealed.path, sealed.codecs, before)
@@ -441,7 +450,7 @@ def _find_time(timestamp_ns: int, strict: bool, segment: Segment) -> int:
     return found
 
 
-def _missing(sealed: SealedSegment) -> CorruptBatchError:
+def _missing_file_error(sealed: SealedSegment) -> CorruptBatchError:
     reason = "the file is missing"
     return CorruptBatchError(sealed.path, 0, reason, sealed.base_offset, sealed.next_offset)
 

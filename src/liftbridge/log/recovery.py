@@ -1,18 +1,18 @@
-"""Opens the files of a log, however the previous process ended.
+"""Recovers the files of a log, whether the previous process stopped cleanly, crashed or lost power.
 
 Files are checked in the order of their offsets. A sealed segment is accepted if its index file matches, and
 scanned otherwise. The last segment is scanned from the point where its index file ends, which is its end
-after an orderly stop. Every scanned byte is synced before it is used. It may still be only in the page cache
-of a killed process, and must not disappear with the power after it was served or acked.
+after an orderly stop. Every scanned byte is synced before it is used. A killed process may have left it only
+in the page cache, and it must not be lost in a power failure after it was served or acked.
 
 A bad batch in the last segment, without any valid batch after it, is an incomplete write. It is truncated,
 durably, before its offsets are used again.
 
-A power failure may leave more. Any part of the unsynced data may have reached the disk, so there may be good
-batches after bad ones. Every batch says how far the log was synced when it was written. A bad batch below the
-furthest of these points was on disk once. The first bad batch above it was not known to be, and the log ends
-there: it is truncated with everything after it. Without a power failure this cannot happen, because the page
-cache survives the process. The caller knows which of the two has happened.
+A power failure can leave a more complex state. Any part of the unsynced data may have reached the disk, so
+there may be good batches after bad ones. Every batch says how far the log was synced when it was written. A
+bad batch below the highest of these points was once on disk, and is therefore damage. The first bad batch
+above that point was never known to be on disk, so the log is truncated there. Without a power failure this
+cannot happen, because the page cache survives the process. The caller knows which of the two has happened.
 
 Everything else is damage: something that was written is missing or has changed. Damage affects only the
 damaged data. The lost offsets become a hole, everything before and after it is served, and nothing is
@@ -20,8 +20,7 @@ deleted. A damaged segment gets no new records. The log continues in a new one.
 
 Invariants:
 
-- What remains is what was written, up to some record, with holes where bytes are damaged, and nothing else is
-  missing.
+- The recovered log is a prefix of what was written. Only damaged bytes are missing from it, as holes.
 - An offset that is synced according to an index file is never given to another record.
 - An interrupted and repeated recovery has the same result.
 - Without any index file, an undamaged log opens with the same content, only slower.
@@ -50,11 +49,11 @@ from liftbridge.log.files import (
     sync_data,
 )
 from liftbridge.log.header import SegmentHeader
-from liftbridge.log.index import Summary, ends_with, load_index, read_summary, try_write_index
+from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
 from liftbridge.log.segment_swap import finish_swaps
 from liftbridge.log.segments import (
-    Before,
-    Codecs,
+    CodecSource,
+    PrecedingBatch,
     SealedSegment,
     detached,
     has_valid_header,
@@ -69,19 +68,16 @@ from liftbridge.log.segments import (
 from liftbridge.log.start_note import note_start, recover_start
 from liftbridge.util.durable_files import TEMPORARY_SUFFIX, make_missing_directories, sync_directory
 
-MISSING = "the file behind it is missing, and its index tells what was in it"
+MISSING = "the next file is missing, and only its index remains"
 ALL_MISSING = "the log had files, and all are missing"
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 
 
 @dataclass(frozen=True)
 class Damage:
-    """A damaged part of a file.
+    """A damaged part of a file, which begins at the byte `position`.
 
-    Attributes:
-        position: where the damage begins.
-        first_offset, next_offset: the offsets from the first on and below the second are lost. If they are
-            equal, none is lost.
+    The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty.
     """
 
     path: Path
@@ -100,15 +96,14 @@ class Damage:
 
 
 @dataclass
-class Recovered:
-    """The segments of a log after its recovery. All of them are on disk.
+class RecoveredLog:
+    """The result of recovering a log. All of its segments are on disk.
 
     Attributes:
         active: the active segment, open for writing.
-        scanned_bytes: how many bytes were scanned.
         truncated_bytes: how many bytes of an unfinished last write were removed.
         damage: all damage that was found, in the order of the offsets.
-        noted_start: the start offset in the notes (`start_note.py`), None without notes.
+        noted_start: the stored start offset (`start_note.py`), or None if there is none.
     """
 
     active: Segment
@@ -123,16 +118,16 @@ def recover(
     directory: Path,
     stream_id: uuid.UUID,
     partition: int,
-    codecs: Codecs,
+    codecs: CodecSource,
     *,
     power_lost: bool = False,
     deep: bool = False,
-) -> Recovered:
+) -> RecoveredLog:
     """Recover the log in a directory. Blocks.
 
     Arguments:
         power_lost: a power failure may have destroyed unsynced data since the log was open.
-        deep: scan everything, also what has a valid index file. This finds all damage.
+        deep: also scan segments that have a valid index file, in order to find all damage.
 
     Creates the directory and the first segment if they are missing. Raises ForeignLogError if the files
     belong to another stream; LogDamagedError if two files have the same offsets, or if a newer version has
@@ -140,7 +135,7 @@ def recover(
     """
     cut = 0
     while True:
-        recovery = _Recovery(directory, stream_id, partition, codecs, deep)
+        recovery = _LogRecovery(directory, stream_id, partition, codecs, deep)
         recovery.truncated_bytes = cut
         found = recovery.run(power_lost=power_lost)
         if found is not None:
@@ -148,11 +143,11 @@ def recover(
         cut = recovery.truncated_bytes
 
 
-def begin_encryption(found: Recovered, stream_id: uuid.UUID, partition: int, codecs: Codecs) -> None:
+def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, codecs: CodecSource) -> None:
     """Make sure that the active segment is encrypted. Blocks.
 
-    An active segment without a data key is older than the setting. It is sealed. If it has no record, it is
-    replaced, because two segments cannot begin at the same offset. Raises OSError.
+    An active segment without a data key predates the encryption setting, and is sealed. If it has no record,
+    it is replaced, because two segments cannot begin at the same offset. Raises OSError.
     """
     active = found.active
     if active.codec is not None and active.codec.encrypted:
@@ -165,15 +160,15 @@ def begin_encryption(found: Recovered, stream_id: uuid.UUID, partition: int, cod
         content = active.read(SEGMENT_HEADER_BYTES, active.end - SEGMENT_HEADER_BYTES)
     header = SegmentHeader(stream_id, partition, active.next_offset, time.time_ns())
     path = write_segment(active.path.parent, header, codecs, content)
-    before = Before.of(found.sealed[-1].summary) if found.sealed else Before()
+    before = PrecedingBatch.of(found.sealed[-1].summary) if found.sealed else PrecedingBatch()
     found.active, _ = open_segment(path, os.O_RDWR, codecs, before)
     reason = found.active.scan(SEGMENT_HEADER_BYTES + len(content))
     assert not reason, reason
 
 
-class _Recovery:
+class _LogRecovery:
     def __init__(
-        self, directory: Path, stream_id: uuid.UUID, partition: int, codecs: Codecs, deep: bool
+        self, directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecSource, deep: bool
     ) -> None:
         self.deep = deep
         self.directory = directory
@@ -185,14 +180,14 @@ class _Recovery:
         self.truncated_bytes = 0
         self.damage: list[Damage] = []
         self.lost_segment_indexes: list[Path] = []  # index files at the end of the log without a segment
-        self.synced_offset = 0  # these index files and the start notes prove that the log had all below it
+        self.synced_offset = 0  # orphaned indexes and the stored start prove that all below it existed
         self.noted_start: int | None = None
         self.proven_offset = 0  # all offsets below it were on disk once
-        # Good segments after damage get their index files last. An index file proves that everything before
-        # it was on disk. After another power failure, this proof would be wrong.
+        # Intact segments after damage get their index files last. An index file proves that everything before
+        # it was on disk, and that proof could be wrong if the power failed again during recovery.
         self.unindexed: list[Segment] = []
 
-    def run(self, *, power_lost: bool) -> Recovered | None:
+    def run(self, *, power_lost: bool) -> RecoveredLog | None:
         """Return the result, or None if the log was truncated and has to be recovered again."""
         make_missing_directories(self.directory)
         self._rewrite_after_failed_sync()
@@ -223,12 +218,12 @@ class _Recovery:
         if self.noted_start is None and self.sealed:  # the note was lost
             self.noted_start = self.sealed[0].base_offset
             note_start(self.directory, self.noted_start)
-        return Recovered(
+        return RecoveredLog(
             active, self.sealed, self.scanned_bytes, self.truncated_bytes, self.damage, self.noted_start
         )
 
     def _rewrite_after_failed_sync(self) -> None:
-        """After a failed fsync, write all segments without a valid index file again. Raises OSError."""
+        """After a failed fsync, rewrite all segments that have no valid index file. Raises OSError."""
         note = self.directory / FAILED_SYNC_NAME
         if not note.exists():
             return
@@ -246,8 +241,8 @@ class _Recovery:
         first = next((each for each in self.damage if each.first_offset >= proven), None)
         if first is None:
             return False
-        behind = [path for path in paths if path > first.path or (path == first.path and not first.position)]
-        for path in reversed(behind):
+        later = [path for path in paths if path > first.path or (path == first.path and not first.position)]
+        for path in reversed(later):
             if not path.exists():  # it was empty and was deleted
                 continue
             self.truncated_bytes += path.stat().st_size
@@ -275,7 +270,7 @@ class _Recovery:
         return paths
 
     def _from_start(self, paths: list[Path]) -> list[Path]:
-        """Return the files from the noted start on. If the first one is lost, an empty one replaces it."""
+        """Return the files from the stored start offset on, replacing a lost first file by an empty one."""
         start = self.noted_start = recover_start(self.directory)
         if start is None:
             return paths
@@ -289,7 +284,7 @@ class _Recovery:
             self.damage.append(Damage(segment_path(self.directory, start), 0, start, start, ALL_MISSING))
         if paths and int(paths[0].stem) > start:
             following = int(paths[0].stem)
-            self.proven_offset = max(self.proven_offset, following)  # the note came after its sync
+            self.proven_offset = max(self.proven_offset, following)  # the start was stored after that sync
             paths = [self._write_empty(start), *paths]
         self.synced_offset = max(self.synced_offset, start)
         return paths
@@ -297,7 +292,8 @@ class _Recovery:
     def _proves_loss(self, index: Path, paths: list[Path]) -> bool:
         """Return whether an index file proves that records at the end of the log are lost.
 
-        At the start of the log, retention deletes a segment before its index file. At the end, nothing does.
+        At the start of the log, retention deletes a segment before its index file. At the end of the log, a
+        segment is never deleted first.
         """
         path = index.with_suffix(SEGMENT_SUFFIX)
         if not _SEGMENT_NAME.fullmatch(path.name) or (paths and path < paths[-1]):
@@ -320,20 +316,20 @@ class _Recovery:
         header = SegmentHeader(self.stream_id, self.partition, base_offset, time.time_ns())
         return write_segment(self.directory, header, self.codecs)
 
-    def _before(self) -> Before:
-        return self.sealed[-1].behind if self.sealed else Before()
+    def _before(self) -> PrecedingBatch:
+        return self.sealed[-1].behind if self.sealed else PrecedingBatch()
 
     # ---- headers ----
 
     def _is_empty_file(self, path: Path) -> bool:
-        """Return whether the process ended while it created the last file: it has no header and no data."""
+        """Return whether the process died while creating this last file, leaving no header and no data."""
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             size = os.fstat(fd).st_size
             if size > SEGMENT_HEADER_BYTES or self._read_header(fd, path) is not None:
                 return False
             if self._summary(path) is not None:
-                return False  # it was whole once
+                return False  # its index proves that it was once complete
             self.truncated_bytes += size
             return True
         finally:
@@ -368,7 +364,7 @@ class _Recovery:
 
     # ---- content ----
 
-    def _summary(self, path: Path) -> Summary | None:
+    def _summary(self, path: Path) -> SegmentSummary | None:
         summary = read_summary(index_path(path), self.stream_id, self.partition, int(path.stem))
         if summary is not None:
             self.proven_offset = max(self.proven_offset, summary.next_offset)
@@ -386,18 +382,18 @@ class _Recovery:
 
     def _open_all_sealed(self, paths: list[Path]) -> list[Path]:
         """Open all files except the last. Returns the files that belong to the log."""
-        kept, behind = paths[:1], paths[:0:-1]
-        while behind:
+        kept, later = paths[:1], paths[:0:-1]
+        while later:
             segment, size, good = self._open(kept[-1], os.O_RDONLY)
-            while len(behind) > 1 and int(behind[-2].stem) <= segment.end_offset:
-                if not self._has_everything(segment, size):
+            while len(later) > 1 and int(later[-2].stem) <= segment.end_offset:
+                if not self._is_intact(segment, size):
                     break
-                self._remove_obsolete(behind.pop(), segment)
-            self.sealed.append(self._open_sealed(segment, size, good, int(behind[-1].stem)))
-            kept.append(behind.pop())
+                self._remove_obsolete(later.pop(), segment)
+            self.sealed.append(self._open_sealed(segment, size, good, int(later[-1].stem)))
+            kept.append(later.pop())
         return kept
 
-    def _has_everything(self, segment: Segment, size: int) -> bool:
+    def _is_intact(self, segment: Segment, size: int) -> bool:
         """Return whether a sparse segment is undamaged. Then other files in its range are obsolete."""
         whole, _ = open_segment(segment.path, os.O_RDONLY, self.codecs, self._before())
         return not self._scan_through(whole, size) and not whole.holes
@@ -410,16 +406,16 @@ class _Recovery:
         sync_directory(self.directory)
 
     def _open_sealed(self, segment: Segment, size: int, good: bool, following: int) -> SealedSegment:
-        """Check a segment. The next one begins at the offset `following`."""
+        """Validate a sealed segment, given that the next segment begins at the offset `following`."""
         path = segment.path
         summary = self._summary(path)
-        known = (
+        if (
             good
             and summary is not None
             and (summary.end, summary.next_offset) == (size, following)
             and ends_with(summary, segment)
-        )
-        if known and summary is not None and not self.deep:
+            and not self.deep
+        ):
             return SealedSegment(
                 path,
                 segment.base_offset,
@@ -460,9 +456,9 @@ class _Recovery:
 
     def _truncation_was_interrupted(self, path: Path, following: int) -> bool:
         """Return whether a truncation to this offset was interrupted after it had created a segment there."""
-        behind = segment_path(self.directory, following)
+        later = segment_path(self.directory, following)
         names = sorted(each.name for each in self.directory.iterdir() if _SEGMENT_NAME.fullmatch(each.name))
-        return names[-1] == behind.name and behind.stat().st_size == SEGMENT_HEADER_BYTES
+        return names[-1] == later.name and later.stat().st_size == SEGMENT_HEADER_BYTES
 
     def _finish_truncation(self, segment: Segment, size: int, following: int) -> Segment:
         position, start, lost = truncation_point(segment, following)
@@ -470,7 +466,7 @@ class _Recovery:
         index_path(segment.path).unlink(missing_ok=True)
         sync_directory(self.directory)
         self.truncated_bytes += size - position
-        # A batch may have records on both sides.
+        # The truncation offset may fall inside a batch.
         truncate_segment(segment.path, position, following, lost=lost or start < following)
         cut, size, _ = self._open(segment.path, os.O_RDONLY)
         self._scan_through(cut, size)
@@ -498,21 +494,20 @@ class _Recovery:
         reason = segment.scan(size)
         self.scanned_bytes += segment.end - begin
         synced = (summary.end, summary.next_offset) if summary is not None else (0, 0)
-        if not good or segment.end < synced[0] or segment.end_offset >= 0 or self.lost_segment_indexes:
+        must_seal = (
+            not good or segment.end < synced[0] or segment.end_offset >= 0 or self.lost_segment_indexes
+        )
+        if must_seal or (segment.end < size and segment.find_batch(segment.end, size) >= 0):
             self._seal_last(segment, size, reason, synced[1], good)
             return None
         if segment.end < size:
-            following = segment.find_batch(segment.end, size)
-            if following >= 0:
-                self._seal_last(segment, size, reason, synced[1], good)
-                return None
             if not is_zero(segment, size):
                 self.truncated_bytes += size - segment.end
             os.ftruncate(segment.fileno(), segment.end)
         sync_data(segment.fileno())
         return segment
 
-    def _after_checkpoint(self, segment: Segment, summary: Summary) -> Segment | None:
+    def _after_checkpoint(self, segment: Segment, summary: SegmentSummary) -> Segment | None:
         """Return the segment with its index file loaded, or None if that is not valid."""
         known = Segment(
             os.dup(segment.fileno()),
@@ -531,7 +526,7 @@ class _Recovery:
         return known
 
     def _seal_last(self, segment: Segment, size: int, reason: str, synced_offset: int, good: bool) -> None:
-        """Seal the last segment with its holes. It had all offsets below `synced_offset` once."""
+        """Seal the last segment with its holes. It once contained all offsets below `synced_offset`."""
         reason = self._scan_through(segment, size) or reason or "the file is shorter than it was"
         if segment.next_offset < synced_offset:
             segment.add_final_hole(synced_offset, max(size, segment.end), reason)
@@ -540,7 +535,7 @@ class _Recovery:
         if segment.next_offset < segment.end_offset:
             segment.add_final_hole(segment.end_offset, max(size, segment.end), reason)
         if segment.next_offset == segment.base_offset and segment.end == SEGMENT_HEADER_BYTES:
-            # No header and no batch, and none is known: the power failed while the file was created.
+            # No header, no batch, and no evidence of any: the power failed while the file was being created.
             self.truncated_bytes += size
             self._remove(segment.path)
             self.damage = [each for each in self.damage if each.path != segment.path]

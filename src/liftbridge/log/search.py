@@ -1,13 +1,14 @@
-"""Reads a log with a filter, and skips what the summaries rule out (`summaries.py`).
+"""Reads a log with a filter, and skips the ranges that chunk summaries rule out (`summaries.py`).
 
-A search asks for summaries only after a read that has found nothing, and has not come to its bound. So
-nothing happens before the first read, and a search that finds much, or follows the end of a log, makes none.
+A search consults summaries only after a read that found no match and did not reach its bound. A search that
+matches often, or that follows the end of a log, therefore never builds a summary.
 
 Invariants:
 
 - The reads return the same messages as `LogReader` does with the filter.
 - Each read ends in a batch that it has checked, so the filter knows the time of the log there.
-- A forecast is about committed offsets only. Their records can disappear and never change, so it stays true.
+- A forecast is about committed offsets only. Committed records can be removed but never change, so the
+  forecast stays valid.
 """
 
 from __future__ import annotations
@@ -16,22 +17,20 @@ from bisect import bisect_right
 
 from liftbridge._log import RecordFilter
 from liftbridge.log.reader import DEFAULT_READ_BYTES, LogReader
-from liftbridge.log.summaries import Forecast
+from liftbridge.log.summaries import MatchForecast
 
 
 class Search:
-    """The reads of one subscription, one at a time.
+    """The filtered reads of one subscription, which must not run concurrently.
 
-    Arguments:
-        only: its filter.
-        skips: whether that has subjects or keys. Summaries know nothing of headers.
+    `only` is the filter. `skips` says whether it tests subjects or keys; summaries do not cover headers.
     """
 
     def __init__(self, only: RecordFilter, *, skips: bool = True) -> None:
         self._only = only
         self._skips = skips
-        self._forecast = Forecast()
-        self._is_dry = False
+        self._forecast = MatchForecast()
+        self._found_nothing = False
 
     def read(
         self,
@@ -44,13 +43,13 @@ class Search:
         reverse: bool = False,
         nowait: bool = False,
     ) -> tuple[bytes, int]:
-        """As `LogReader.read_frames`, or `read_frames_reverse`. `bound` is their limit or floor.
+        """Read like `LogReader.read_frames` or `read_frames_reverse`, with `bound` as the limit or floor.
 
         All offsets between `offset` and `bound` are committed.
         """
         only = self._only
         wanted = range(bound, offset + 1) if reverse else range(offset, bound)
-        if self._is_dry and wanted and offset not in self._forecast.known:
+        if self._found_nothing and wanted and offset not in self._forecast.known:
             self._forecast = reader.forecast(wanted, only, reverse=reverse, nowait=nowait)
         is_known = offset in wanted and offset in self._forecast.known
         if reverse:
@@ -62,17 +61,17 @@ class Search:
             frames, following = reader.read_frames(
                 start, min(part.stop, bound), prefix, max_bytes, nowait, only
             )
-        self._is_dry = self._skips and not frames and following in wanted
+        self._found_nothing = self._skips and not frames and following in wanted
         return frames, following
 
     def _next_admitted(self, offset: int) -> range:
-        """Return the next offsets to read; without any, the last known one."""
+        """Return the next range that may match, or the forecast's last offset if there is none."""
         known, admitted = self._forecast.known, self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.stop)
         return range(max(offset, admitted[at].start), admitted[at].stop) if at < len(admitted) else known[-1:]
 
     def _last_admitted(self, offset: int) -> int:
-        """Return the offset at which a reverse read continues; without any, the first known one."""
+        """Return the offset at which a reverse read continues, or the forecast's first if none may match."""
         known, admitted = self._forecast.known, self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.start)
         return min(offset, admitted[at - 1][-1]) if at else known.start

@@ -1,15 +1,16 @@
 """Chooses the codec of a segment: from the options of the log if it is new, otherwise from its header.
 
 An encrypted segment has its own data key from its creation. An existing one is opened with the master keys of
-the server. If its key is wrapped with an older master key, it is wrapped again with the current one. So
-opening a log changes it to the new master key. If this fails, the old wrapping stays and remains valid.
+the server. If its key is wrapped with an older master key, it is wrapped again with the current one. Opening
+a log thus rotates it to the new master key. If this fails, the old wrapping stays and remains valid.
 
 Invariants:
 
 - A log with encryption never stores records in a segment without a data key, and does not open without a
   master key.
-- If the master key of a segment is missing, the log does not open, because the content is neither lost nor
-  skipped. If the data key of a segment is damaged, the log opens, and the encrypted batches count as damage.
+- If the master key of a segment is missing, the log does not open, because its content is not lost and must
+  not be skipped. If the data key of a segment is damaged, the log opens, and the encrypted batches count as
+  damage.
 """
 
 from __future__ import annotations
@@ -39,13 +40,9 @@ logger = logging.getLogger("liftbridge.log")
 
 
 class SegmentCodecs:
-    """The codecs of the segments of one log.
+    """The codec factory for the segments of one log. `keyring` is None if the server has no master keys."""
 
-    Arguments:
-        stream_id, partition: the partition of the log.
-        options: the options for new segments.
-        keyring: the master keys, or None if the server has none.
-    """
+    __slots__ = ("_keyring", "_options", "_partition", "_rotation_lock", "_stream_id")
 
     def __init__(
         self, stream_id: uuid.UUID, partition: int, options: LogOptions, keyring: Keyring | None
@@ -54,7 +51,7 @@ class SegmentCodecs:
         self._partition = partition
         self._options = options
         self._keyring = keyring
-        self._lock = threading.Lock()
+        self._rotation_lock = threading.Lock()
 
     def configure(self, options: LogOptions) -> None:
         self._options = options
@@ -103,7 +100,7 @@ class SegmentCodecs:
 
     def _rotate(self, path: Path, keyring: Keyring) -> None:
         try:
-            with self._lock:
+            with self._rotation_lock:
                 fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
                 try:
                     rewrap(fd, path, keyring)

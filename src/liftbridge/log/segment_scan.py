@@ -1,8 +1,8 @@
 """Scans one segment file batch by batch, and finds everything that can be wrong.
 
-The scan knows what has to follow (`Chain`), searches for the next good batch after a bad one, and decides
-whether a bad end is an incomplete write or damage. `inspect.py` has the rules, and combines the segments of a
-directory.
+The scan checks that each batch continues the previous one (`BatchChain`), searches for the next good batch
+after a bad one, and decides whether a bad end is an incomplete write or damage. `inspect.py` has the rules,
+and combines the segments of a directory.
 
 Invariants: whatever the content, each step moves forward, and the scan ends at the size that the file had
 when it was opened. It keeps one batch in memory.
@@ -16,7 +16,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from liftbridge.log import layout
-from liftbridge.log.inspection_results import Batch, Finding, Index, Item, Segment, Totals, note_epoch
+from liftbridge.log.inspection_results import (
+    Batch,
+    Finding,
+    Index,
+    InspectionTotals,
+    Item,
+    Segment,
+    note_epoch,
+)
 from liftbridge.log.layout import (
     BATCH_HEADER,
     BATCH_MAGIC,
@@ -28,16 +36,16 @@ from liftbridge.log.layout import (
 )
 
 READ_AHEAD = 1024 * 1024
-RESTORE = "restore the file from a copy or another replica; until then only these messages are missing"
-NOTHING = "nothing: the next start of the server puts it right"
-REBUILD = "stop the server and delete this index file; the next start makes it anew"
+ADVICE_RESTORE = "restore the file from a copy or another replica; until then only these messages are missing"
+ADVICE_NOTHING = "nothing: the next start of the server corrects this"
+ADVICE_REBUILD = "stop the server and delete this index file; the next start rebuilds it"
 
 
 @dataclass
-class Chain:
-    """The last batch. The next one has to follow it. Unknown values are None.
+class BatchChain:
+    """The properties of the last valid batch, which the next batch must continue. None means unknown.
 
-    A batch names the batch before it by its checksum. In a sparse segment, that batch may have been removed.
+    Each batch stores the checksum of its predecessor. In a sparse segment, that batch may have been removed.
     """
 
     next_offset: int | None = None
@@ -47,7 +55,7 @@ class Chain:
     sparse: bool = False
 
     def state(self, header: BatchHeader) -> str:
-        """Return whether a batch names the last one: "good", "bad" or "unchecked"."""
+        """Return whether a batch has the previous batch's checksum: "good", "bad" or "unchecked"."""
         if self.sparse or self.last_crc is None or header.prev_crc == 0:
             return "unchecked"
         if header.base_offset != self.next_offset:
@@ -55,7 +63,7 @@ class Chain:
         return "good" if header.prev_crc == self.last_crc else "bad"
 
     def refuses(self, header: BatchHeader) -> str | None:
-        """Return why an undamaged batch cannot follow, or None. Missing offsets are no reason."""
+        """Return why an intact batch cannot come next, or None if it can. A gap in the offsets is allowed."""
         if self.next_offset is not None and header.base_offset < self.next_offset:
             return f"its base offset is {header.base_offset}, and {self.next_offset} is next"
         if header.epoch < self.last_epoch:
@@ -78,8 +86,8 @@ class Chain:
         self.last_crc = None
 
 
-class File:
-    """A file that is read through a window of bytes. Its size is that at the start.
+class BufferedFile:
+    """A read-only file with a read-ahead buffer. Its size is fixed when it is opened.
 
     `read` is called with the number of bytes of each read.
     """
@@ -93,7 +101,7 @@ class File:
         self._start = 0
         self._data = b""
 
-    def __enter__(self) -> File:
+    def __enter__(self) -> BufferedFile:
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -122,7 +130,7 @@ class File:
         self._read(len(self._data))
 
     def forget(self) -> None:
-        """Read the file again next time."""
+        """Discard the buffer, so that the next access reads the file again."""
         self._data = b""
 
     def zeros_from(self, position: int) -> bool:
@@ -156,8 +164,10 @@ class File:
         return None
 
     def _may_begin(self, position: int, start: bytes, next_offset: int) -> bool:
-        """Return whether an undamaged batch begins at a position. Checks the header first, because a payload
-        may contain many magic numbers."""
+        """Return whether an intact batch begins at `position`.
+
+        The header is checked first, because a payload may contain many magic numbers.
+        """
         try:
             header = layout.parse_batch_header(
                 start if len(start) == BATCH_HEADER else self.at(position, BATCH_HEADER)
@@ -171,26 +181,23 @@ class File:
         return True
 
 
-class Walk:
-    """One scan of a segment.
+class SegmentScan:
+    """One scan of a segment file, which yields its batches and findings.
 
     Arguments:
-        file: the open file.
-        segment: its name and header.
         following: the first offset of the next file, None for the last one.
-        index: the index of the segment.
-        chain, totals: those of the log. The scan updates them.
+        chain, totals: shared by all segments of the log, and updated by the scan.
         live: a server may be writing to the last file.
     """
 
     def __init__(
         self,
-        file: File,
+        file: BufferedFile,
         segment: Segment,
         following: int | None,
         index: Index,
-        chain: Chain,
-        totals: Totals,
+        chain: BatchChain,
+        totals: InspectionTotals,
         live: bool,
     ) -> None:
         self.file = file
@@ -198,7 +205,7 @@ class Walk:
         self.following = following
         self.chain = chain
         self.totals = totals
-        self.moving = live and following is None
+        self.may_be_growing = live and following is None
         self.end_offset = segment.header.end_offset if segment.header else None
         self.sparse = chain.sparse = self.end_offset is not None
         self.position = FIRST_POSITION
@@ -213,22 +220,22 @@ class Walk:
             if batch is not None:
                 yield batch
             if batch is None or batch.problem is not None:
-                yield from self._behind(batch)
+                yield from self._skip_damage(batch)
             else:
-                yield from self._take(batch)
+                yield from self._accept(batch)
         yield from self._end()
 
     # ---- batches ----
 
     def _batch(self) -> Batch | None:
         """Return the batch at the current position, also a damaged one. None if no header is there."""
-        batch = self._look()
-        if self.moving and (batch is None or batch.problem is not None):
+        batch = self._read_batch()
+        if self.may_be_growing and (batch is None or batch.problem is not None):
             self.file.forget()  # the server may have been writing it
-            batch = self._look()
+            batch = self._read_batch()
         return batch
 
-    def _look(self) -> Batch | None:
+    def _read_batch(self) -> Batch | None:
         path, position, sum_state, body = self.segment.path, self.position, "good", None
         try:
             header = layout.parse_batch_header(self.file.at(position, BATCH_HEADER))
@@ -259,7 +266,7 @@ class Walk:
             return "bad"
         return "good"
 
-    def _take(self, batch: Batch) -> Iterator[Finding]:
+    def _accept(self, batch: Batch) -> Iterator[Finding]:
         header, expected = batch.header, self.chain.next_offset
         if not self.sparse and expected is not None and header.base_offset > expected:
             self.damaged = True
@@ -299,8 +306,8 @@ class Walk:
 
     # ---- after damage ----
 
-    def _behind(self, batch: Batch | None) -> Iterator[Finding]:
-        """Continue at the next undamaged batch, or end."""
+    def _skip_damage(self, batch: Batch | None) -> Iterator[Finding]:
+        """Skip from a damaged batch to the next intact one, or to the end of the file."""
         problem = "its magic number or its length is wrong" if batch is None else batch.problem
         expected = self._expected()
         found = self.file.find_batch(self.position + self._extent(batch), expected)
@@ -320,10 +327,9 @@ class Walk:
         return self.segment.base_offset if offset is None else offset
 
     def _extent(self, batch: Batch | None) -> int:
-        """Return how many bytes to skip after a damaged batch. If its header is consistent, that is the whole
-        batch.
+        """Return how many bytes to skip for a damaged batch: all of it if its header is consistent, else 1.
 
-        Its payload may look like a batch. That must not turn an incomplete write into damage.
+        A payload that looks like a batch must not turn an incomplete write into damage.
         """
         if batch is None:
             return 1
@@ -359,9 +365,19 @@ class Walk:
             self.totals.allocated_bytes += self.file.size - start
         else:
             self.totals.tail_bytes += self.file.size - start
-            if not self.moving:
+            if not self.may_be_growing:
                 text = f"the last write was not finished ({problem}); a stop without a shutdown leaves this"
-                yield self._finding("torn-tail", False, text, NOTHING, start, self.file.size, expected, None)
+                yield Finding(
+                    "torn-tail",
+                    False,
+                    self.segment.path,
+                    text,
+                    ADVICE_NOTHING,
+                    start,
+                    self.file.size,
+                    expected,
+                    None,
+                )
 
     def _after(self, expected: int) -> int | None:
         """Return the first offset after this segment, if it is known."""
@@ -371,10 +387,20 @@ class Walk:
         return stated if stated is None or stated >= expected else expected
 
     def _lost(self, reason: str, start: int, expected: int, index: IndexFile) -> Finding:
-        text = f"{reason}; the index file tells that all was well up to byte {index.end}"
+        text = f"{reason}; the index file shows that the data was intact up to byte {index.end}"
         following = max(expected, index.next_offset)
         self.chain.jump(following)
-        return self._finding("lost", True, text, RESTORE, start, max(start, index.end), expected, following)
+        return Finding(
+            "lost",
+            True,
+            self.segment.path,
+            text,
+            ADVICE_RESTORE,
+            start,
+            max(start, index.end),
+            expected,
+            following,
+        )
 
     # ---- the end ----
 
@@ -398,23 +424,12 @@ class Walk:
         if first == following:
             text += "; no message is missing"
         start = self.position if start is None else start
-        return self._finding(kind, True, text, RESTORE, start, end, first, following)
-
-    def _finding(
-        self,
-        kind: str,
-        damage: bool,
-        text: str,
-        advice: str,
-        position: int,
-        end: int,
-        first: int | None,
-        following: int | None,
-    ) -> Finding:
-        return Finding(kind, damage, self.segment.path, text, advice, position, end, first, following)
+        return Finding(kind, True, self.segment.path, text, ADVICE_RESTORE, start, end, first, following)
 
 
 class _IndexCheck:
+    """A comparison of an index file with the batches that a scan finds."""
+
     def __init__(self, index: Index, base_offset: int, sparse: bool) -> None:
         self.index = index
         self.sparse = sparse
@@ -468,21 +483,21 @@ class _IndexCheck:
         state = index.state
         if state == "damaged":
             text = "the index is damaged; it is ignored"
-            return index, Finding("index-damaged", False, index.path, text, NOTHING)
+            return index, Finding("index-damaged", False, index.path, text, ADVICE_NOTHING)
         if state == "foreign":
             text = "the index belongs to another log; it is ignored"
-            return index, Finding("index-foreign", False, index.path, text, NOTHING)
+            return index, Finding("index-foreign", False, index.path, text, ADVICE_NOTHING)
         if content is None:
             return index, None
         if damaged:
             return Index(index.path, "unchecked", content), None
         if self.problem is None and self._entry is not None:
-            self.problem = f"its entry for byte {self._entry.position} is behind the data"
+            self.problem = f"its entry for byte {self._entry.position} is past the end of the data"
         if self.problem is None:
             self.problem = self._summary_problem(content, next_offsets if content.end == end else None)
         if self.problem is not None:
-            text = f"the index is whole, but it is not that of this file: {self.problem}"
-            wrong = Finding("index-wrong", True, index.path, text, REBUILD)
+            text = f"the index is intact, but does not match this file: {self.problem}"
+            wrong = Finding("index-wrong", True, index.path, text, ADVICE_REBUILD)
             return Index(index.path, "wrong", content), wrong
         return Index(index.path, "valid" if content.end == end else "stale", content), None
 

@@ -1,7 +1,7 @@
 """The interface through which the segments of a log are read and removed, and its implementation for files.
 
-A sealed segment says which store has it (`SealedSegment.store`). Readers ask the store for ranges of bytes,
-so segments on another disk or machine need only another store. The active segment, and what compaction and
+Each sealed segment refers to its store (`SealedSegment.store`). Readers ask the store for ranges of bytes, so
+segments on another disk or machine need only another store. The active segment, and what compaction and
 repair write, are always files in the directory of the log.
 
 Invariant: a store never changes the bytes of a segment.
@@ -21,23 +21,25 @@ if TYPE_CHECKING:
 
 
 class SegmentStore(Protocol):
-    """Has segments and their index files. The name of a segment is its path in the directory of the log.
+    """A storage backend for segments and their index files, addressed by their paths in the log directory.
 
     The methods may block, and several threads may call them at the same time. They raise OSError, and
     FileNotFoundError if the store does not have the segment.
     """
 
     def open(self, path: Path) -> int | ByteSource:
-        """Return what reads the bytes of a segment: a new file descriptor, or an object."""
+        """Return a source for the segment's bytes: a new file descriptor or a `ByteSource`."""
 
     def read_index(self, path: Path) -> bytes:
         """Return the content of the index file of a segment."""
 
     def remove(self, path: Path) -> None:
-        """Remove a segment, then its index file, durably. It is no error if they are missing."""
+        """Remove a segment, then its index file, durably. Missing files are not an error."""
 
 
-class LocalFiles:
+class LocalSegmentStore:
+    """The `SegmentStore` that keeps segments as files in the log directory."""
+
     def open(self, path: Path) -> int:
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
@@ -51,4 +53,4 @@ class LocalFiles:
         sync_directory(path.parent)
 
 
-local_files = LocalFiles()
+local_files = LocalSegmentStore()

@@ -1,13 +1,13 @@
 """Replaces several segment files by one. After any crash, either the old files are there or the new one.
 
 The new file is written and synced as `<base>.log.cleaned`. Renaming it to `<base>.log.swap` makes it valid:
-it has all that remains of the range in its header, and everything else in that range is obsolete. Then the
-old files are deleted, and finally the new one gets its own name.
+it holds all surviving records of the offset range in its header, and all other files in that range are
+obsolete. Then the old files are deleted, and finally the new one gets its own name.
 
 Invariants:
 
-- No old file is changed before the `.swap` is durable, and none is needed afterwards. So a start deletes a
-  `.cleaned`, and completes a `.swap`.
+- No old file is changed before the `.swap` is durable, and none is needed afterwards. Recovery therefore
+  deletes a `.cleaned` file and completes a `.swap` file.
 - No index or summary of an old segment remains beside the new one: the deletions are durable before the last
   rename.
 """
@@ -32,12 +32,12 @@ _SEGMENT_FILE = re.compile(r"([0-9]{20})\.(?:log|index|summary)")
 
 
 def cleaned_path(segment: Path) -> Path:
-    """Return the name of the file that will become this segment, while it is written."""
+    """Return the temporary name that a new segment has while it is being written."""
     return segment.with_name(segment.name + CLEANED_SUFFIX)
 
 
 def swap_path(segment: Path) -> Path:
-    """Return its name while it replaces the old files."""
+    """Return the temporary name that a new segment has while it replaces the old files."""
     return segment.with_name(segment.name + SWAP_SUFFIX)
 
 
@@ -45,7 +45,8 @@ def swap_steps(segment: Path, end_offset: int) -> list[Callable[[], object]]:
     """Return the steps that install the `.cleaned` file of a segment. They block.
 
     The file is on disk. It replaces all files with offsets from the one in its name up to `end_offset`. The
-    steps raise OSError. After the first one, only `finish_swaps` can decide what the files mean.
+    steps raise OSError. If one fails after the first has run, only `finish_swaps` can restore a consistent
+    state.
     """
     return [
         lambda: cleaned_path(segment).rename(swap_path(segment)),
@@ -77,8 +78,8 @@ def _remove_range(segment: Path, end_offset: int) -> None:
 def finish_swaps(directory: Path, stream_id: uuid.UUID, partition: int) -> None:
     """Complete the replacements that a crash has interrupted. Blocks.
 
-    Call this before anything else reads the directory. Raises LogDamagedError if a `.swap` file is damaged,
-    ForeignLogError if it belongs to another log, and deletes nothing for it then; OSError.
+    Call this before anything else reads the directory. Raises OSError, LogDamagedError if a `.swap` file is
+    damaged, or ForeignLogError if it belongs to another log. In the last two cases, the old files are kept.
     """
     names = sorted(entry.name for entry in directory.iterdir())
     for name in names:
@@ -86,12 +87,12 @@ def finish_swaps(directory: Path, stream_id: uuid.UUID, partition: int) -> None:
             (directory / name).unlink()
     for name in names:
         if name.endswith(SWAP_SUFFIX):
-            segment, end_offset = _judge(directory / name, stream_id, partition)
+            segment, end_offset = _validate_swap(directory / name, stream_id, partition)
             for step in _finishing_steps(segment, end_offset):
                 step()
 
 
-def _judge(swap: Path, stream_id: uuid.UUID, partition: int) -> tuple[Path, int]:
+def _validate_swap(swap: Path, stream_id: uuid.UUID, partition: int) -> tuple[Path, int]:
     """Return the path of the segment in a `.swap` file, and the end of its range."""
     fd = os.open(swap, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -102,9 +103,7 @@ def _judge(swap: Path, stream_id: uuid.UUID, partition: int) -> tuple[Path, int]
         os.close(fd)
     segment = swap.with_suffix("")
     if header is None or header.end_offset < 0 or segment != segment_path(swap.parent, header.base_offset):
-        raise LogDamagedError(
-            swap, 0, "its header is not that of the compacted segment that its name tells of"
-        )
+        raise LogDamagedError(swap, 0, "its header does not match the compacted segment in its name")
     if (header.stream_id, header.partition) != (stream_id, partition):
         raise ForeignLogError(
             f"{swap} belongs to stream {header.stream_id} partition {header.partition}, not to stream "

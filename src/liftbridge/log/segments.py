@@ -1,8 +1,7 @@
 """Creates, opens and scans segments, and limits how many sealed ones are open.
 
-`SealedSegment` has a few numbers only. The file and its index are needed for reads. So all logs of the
-process together keep a limited number of sealed segments open, and close the one that was not read for the
-longest time. A reader has its own reference, so no file closes during a read.
+A `SealedSegment` holds only a few numbers; reads need its file and its index. All logs of the process share a
+bounded LRU cache of open sealed segments. A reader has its own reference, so no file closes during a read.
 
 A damaged segment can still be read. A scan continues after damage, up to the end of the file. The damaged
 parts are the holes of the segment, and only reads in them fail.
@@ -23,7 +22,7 @@ from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.files import FILE_MODE, PIECE_BYTES, index_path, replace_log_file, segment_path, sync_data
 from liftbridge.log.header import KEY_SLOTS, SegmentHeader
-from liftbridge.log.index import Summary, load_index
+from liftbridge.log.index import SegmentSummary, load_index
 from liftbridge.log.segment_store import SegmentStore, local_files
 from liftbridge.util.durable_files import write_all
 
@@ -32,13 +31,13 @@ if TYPE_CHECKING:
 
 DEFAULT_OPEN_SEGMENTS = 512
 MAX_TIMESTAMP = (1 << 63) - 1
-ZEROS = "zeros in the middle of the log"
-# In a sparse segment, it replaces lost batches, which would look like removed ones otherwise.
+ZEROS_REASON = "zeros in the middle of the log"
+# Marks lost batches in a sparse segment, where they would otherwise look like compacted ones.
 LOST = b"the batches that were here are lost\n"
 
 
-class Codecs(Protocol):
-    """Chooses the codecs for the bodies of batches. None leaves them unchanged."""
+class CodecSource(Protocol):
+    """A source of codecs for the batch bodies of segments. A codec of None leaves bodies unchanged."""
 
     def fresh(self) -> tuple[BodyCodec | None, bytes]:
         """Return the codec of a new segment, and the key slots for its header block."""
@@ -51,6 +50,8 @@ class Codecs(Protocol):
 
 
 class PlainBodies:
+    """The `CodecSource` implementation for tools that neither decode nor encode batch bodies."""
+
     def fresh(self) -> tuple[None, bytes]:
         return None, b""
 
@@ -62,35 +63,33 @@ class PlainBodies:
 
 
 @dataclass(frozen=True)
-class Before:
-    """The last batch before a segment. The first batch of the segment has to follow it."""
+class PrecedingBatch:
+    """The timestamp, epoch and CRC of the last batch before a segment, which its first batch continues."""
 
     last_timestamp: int = 0
     last_epoch: int = 0
     last_crc: int = -1
 
     @classmethod
-    def of(cls, segment: Segment | Summary) -> Before:
+    def of(cls, segment: Segment | SegmentSummary) -> PrecedingBatch:
         return cls(segment.last_timestamp, segment.last_epoch, segment.last_crc)
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class SealedSegment:
     """A segment that is never written again.
 
     Attributes:
-        summary: what the index file says about it.
-        sparse: compaction or repair has written it. So the batch after it may not follow its last one.
+        sparse: compaction or repair wrote it, so the next batch may not have the CRC of its last batch.
         damaged: it has holes, and no index file.
         created: when this server created it (ns). All earlier records were stored before.
-        store: where it is.
         older_than: all its records are older than this time (ns), although its last timestamp may be later.
     """
 
     path: Path
     base_offset: int
-    summary: Summary
-    codecs: Codecs = field(default_factory=PlainBodies, repr=False)
+    summary: SegmentSummary
+    codecs: CodecSource = field(default_factory=PlainBodies, repr=False)
     sparse: bool = False
     damaged: bool = False
     created: int = MAX_TIMESTAMP
@@ -98,11 +97,11 @@ class SealedSegment:
     older_than: int = field(default=MAX_TIMESTAMP, init=False)
 
     @classmethod
-    def of(cls, segment: Segment, codecs: Codecs) -> SealedSegment:
+    def of(cls, segment: Segment, codecs: CodecSource) -> SealedSegment:
         return cls(
             segment.path,
             segment.base_offset,
-            Summary.of(segment),
+            SegmentSummary.of(segment),
             codecs,
             sparse=segment.end_offset >= 0,
             damaged=bool(segment.holes),
@@ -114,9 +113,9 @@ class SealedSegment:
         return self.summary.next_offset
 
     @property
-    def behind(self) -> Before:
-        """The last batch, for the next segment."""
-        before = Before.of(self.summary)
+    def behind(self) -> PrecedingBatch:
+        """The end of this segment, as the predecessor of the next segment."""
+        before = PrecedingBatch.of(self.summary)
         return replace(before, last_crc=-1) if self.sparse else before
 
     @property
@@ -126,7 +125,7 @@ class SealedSegment:
 
     @property
     def last_check(self) -> float:
-        """When it was checked or written, in seconds since the epoch. 0 if that is unknown."""
+        """The time at which the segment was last checked or written, in epoch seconds; 0 if unknown."""
         try:
             return index_path(self.path).stat().st_mtime
         except OSError:
@@ -135,12 +134,12 @@ class SealedSegment:
     def open(self, *, believe_index: bool = True, last_crc: int = -1) -> Segment:
         """Open the segment for reading. Without a valid index file, it is scanned.
 
-        Everything that the segment once had and the scan does not find is a hole. `last_crc` is that of the
-        batch before the segment, if the first batch has to follow it. Raises OSError, FileNotFoundError if
-        the file was removed, and LogError if the key of the segment is missing.
+        Offsets that the segment once had and the scan does not find become holes. If `last_crc` is given, the
+        first batch must name it as the CRC of its predecessor. Raises OSError, FileNotFoundError if the file
+        was removed, and LogError if the key of the segment is missing.
         """
         source = self.store.open(self.path)
-        opened, _ = open_source(source, self.path, self.codecs, Before(last_crc=last_crc))
+        opened, _ = open_source(source, self.path, self.codecs, PrecedingBatch(last_crc=last_crc))
         if believe_index and not self.damaged and load_index(opened, self.summary, self.store):
             return opened
         size = opened.size
@@ -151,14 +150,14 @@ class SealedSegment:
 
 
 def open_segment(
-    path: Path, flags: int, codecs: Codecs, before: Before
+    path: Path, flags: int, codecs: CodecSource, before: PrecedingBatch
 ) -> tuple[Segment, SegmentHeader | None]:
-    """As `open_source`, for a file that is opened with these flags."""
+    """Open a segment file with `flags`, and return the result of `open_source`."""
     return open_source(os.open(path, flags | os.O_CLOEXEC), path, codecs, before)
 
 
 def open_source(
-    source: int | ByteSource, path: Path, codecs: Codecs, before: Before
+    source: int | ByteSource, path: Path, codecs: CodecSource, before: PrecedingBatch
 ) -> tuple[Segment, SegmentHeader | None]:
     """Return a segment that was not scanned, and its header, which is None if it is damaged.
 
@@ -201,8 +200,8 @@ def key_slots(segment: Segment) -> bytes:
     return b""
 
 
-def create_segment(path: Path, header: SegmentHeader, codecs: Codecs, before: Before) -> Segment:
-    """Create a segment file, without a sync. Raises OSError, and leaves no file then; FileExistsError."""
+def create_segment(path: Path, header: SegmentHeader, codecs: CodecSource, before: PrecedingBatch) -> Segment:
+    """Create a segment file without syncing it. Raises OSError, in which case no new file is left."""
     codec, key_slots = codecs.fresh()
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
     try:
@@ -216,7 +215,7 @@ def create_segment(path: Path, header: SegmentHeader, codecs: Codecs, before: Be
     return segment
 
 
-def write_segment(directory: Path, header: SegmentHeader, codecs: Codecs, content: bytes = b"") -> Path:
+def write_segment(directory: Path, header: SegmentHeader, codecs: CodecSource, content: bytes = b"") -> Path:
     """Write and sync a segment file with `content` after the header. Returns its path. Raises OSError."""
     path = segment_path(directory, header.base_offset)
     _, key_slots = codecs.fresh()
@@ -288,14 +287,14 @@ def scan_through(segment: Segment, size: int, *, last: bool = True) -> str:
             start += 1  # a valid batch, but not one that can follow
         position = segment.find_batch(start, size)
         if position < 0:
-            return reason or ("" if is_zero(segment, size) else ZEROS)
-        segment.skip(position, reason or ZEROS)
+            return reason or ("" if is_zero(segment, size) else ZEROS_REASON)
+        segment.skip(position, reason or ZEROS_REASON)
 
 
 def scan_to(segment: Segment, size: int, following: int, missing: str = "the segment ends too early") -> None:
-    """As `scan_through`, for a segment that once had all offsets below `following`. Missing ones are a hole.
+    """Like `scan_through`, for a segment that once had all offsets below `following`.
 
-    `missing` is the reason for it if the bytes show none. Raises OSError.
+    Missing offsets become a hole, with the reason `missing` if the scan finds no better one. Raises OSError.
     """
     size = min(size, segment.size)
     reason = scan_through(segment, size)
@@ -341,8 +340,8 @@ def reopened(segment: Segment) -> Segment:
         os.close(fd)
         raise OSError(
             errno.EIO,
-            f"the file has {size} bytes and had {segment.end}: somebody else has written to it; restart the "
-            "server to have the log looked at",
+            f"the file has {size} bytes and had {segment.end}: another process has changed it; restart the "
+            "server to check the log",
             str(segment.path),
         )
     return _copied(segment, fd)
@@ -350,14 +349,14 @@ def reopened(segment: Segment) -> Segment:
 
 def _copied(segment: Segment, fd: int) -> Segment:
     copy = Segment(fd, segment.path, segment.base_offset, end_offset=segment.end_offset, codec=segment.codec)
-    copy.load(segment.index_bytes(), **vars(Summary.of(segment)))
+    copy.load(segment.index_bytes(), **vars(SegmentSummary.of(segment)))
     copy.synced_offset = segment.synced_offset
     copy.created = segment.created
     return copy
 
 
 class OpenSegments:
-    """Keeps at most `capacity` sealed segments open. Usable from several threads."""
+    """A thread-safe LRU cache of at most `capacity` open sealed segments."""
 
     def __init__(self, capacity: int = DEFAULT_OPEN_SEGMENTS) -> None:
         self.capacity = capacity
@@ -396,5 +395,5 @@ class OpenSegments:
             self._open.pop(sealed, None)
 
 
-# The process has one limit for open files.
+# All logs share one cache, because the limit on open files is per process.
 open_segments = OpenSegments()

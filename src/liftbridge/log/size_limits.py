@@ -5,11 +5,12 @@ segment that was written before the limit was set, or under a very small limit, 
 should keep. Such a segment is oversized. It is not removed as a whole: its newest batches are copied to a new
 segment, which then begins the log.
 
-The copy is written as a `.cleaned` file, which a start deletes. Then the new start of the log is noted, and
-only after that does the copy get its name. A start that finds both files deletes the old one, as after any
+The copy is written as a `.cleaned` file, which recovery would delete. The log's new start offset is stored
+next, and only then is the copy renamed. If recovery finds both files, it deletes the old one, as after any
 interrupted retention (`start_note.py`).
 
-Invariant: the copy has the same bytes and the same data key, and is verified before the old segment goes.
+Invariant: the copy has the same bytes and the same data key, and is verified before the old segment is
+deleted.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import SEGMENTS_PER_LIMIT, LogOptions
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import SealedSegment, key_slots, pieces
-from liftbridge.log.state import LogState, Segments
+from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.util.durable_files import write_all
 
 # A segment up to this size is not worth shortening.
 SMALL_SEGMENT_BYTES = 64 << 10
 # Shortening leaves this share of a limit, as the removal of a normal segment does. Otherwise every further
 # message would cause another copy.
-_KEPT = 1 - 1 / SEGMENTS_PER_LIMIT
+_KEPT_FRACTION = 1 - 1 / SEGMENTS_PER_LIMIT
 
 
 def amounts(segment: Segment | SealedSegment) -> tuple[int, int]:
@@ -51,17 +52,17 @@ def total(segments: Sequence[Segment | SealedSegment]) -> tuple[int, int]:
 
 
 def exceeds(options: LogOptions, size: int, count: int) -> bool:
-    """Whether so many bytes or so many messages are more than a log may keep."""
+    """Return whether `size` bytes or `count` messages exceed the retention limits."""
     return 0 < options.retention_max_bytes < size or 0 < options.retention_max_messages < count
 
 
 def is_oversized(options: LogOptions, segment: Segment | SealedSegment) -> bool:
-    """Whether a segment holds more than half of a limit."""
+    """Return whether a segment holds more than half of a retention limit."""
     size, count = amounts(segment)
     return size > SMALL_SEGMENT_BYTES and exceeds(options, 2 * size, 2 * count)
 
 
-def count_excess(options: LogOptions, segments: Segments) -> int:
+def count_excess(options: LogOptions, segments: SegmentSnapshot) -> int:
     """Return how many leading sealed segments do not fit into the limits together with the later ones."""
     if not (options.retention_max_bytes or options.retention_max_messages):
         return 0
@@ -75,26 +76,29 @@ def count_excess(options: LogOptions, segments: Segments) -> int:
 
 
 def first_to_keep(options: LogOptions, segment: Segment, later: Sequence[Segment | SealedSegment]) -> int:
-    """Return the offset from which a segment fits into the limits with the later ones; its end if nothing
-    does. The last message of a log always stays. Blocks. Raises CorruptBatchError, OSError."""
+    """Return the first offset of `segment` that fits within the limits together with `later`. Blocks.
+
+    If nothing fits, the result is the end of the segment, but the last message of a log is always kept.
+    Raises CorruptBatchError or OSError.
+    """
     later_size, later_count = total(later)
     offsets = range(segment.base_offset, segment.next_offset)
     first = offsets.start
     if options.retention_max_bytes:
-        position = segment.end - (options.retention_max_bytes * _KEPT - later_size)
+        position = segment.end - (options.retention_max_bytes * _KEPT_FRACTION - later_size)
         first += bisect_left(offsets, position, key=lambda offset: segment.boundary(offset)[0])
     if options.retention_max_messages:
         # Compaction leaves fewer messages than offsets.
-        share = (options.retention_max_messages * _KEPT - later_count) / max(segment.count, 1)
+        share = (options.retention_max_messages * _KEPT_FRACTION - later_count) / max(segment.count, 1)
         first = max(first, offsets.stop - ceil(share * len(offsets)))
     return min(first, offsets.stop if later_count else offsets.stop - 1)
 
 
 def copy_end(log: LogState, old: Segment, position: int, base_offset: int) -> tuple[Path, Segment]:
-    """Copy the batches of a segment from a position on, which is that of `base_offset`. Blocks.
+    """Copy the tail of a segment, from the batch at `position` with the offset `base_offset`. Blocks.
 
-    Returns the synced `.cleaned` file, and its segment with the final path. Raises OSError, and leaves no
-    file then.
+    Returns the synced `.cleaned` file, and its segment with the final path. Raises OSError, in which case no
+    file is left.
     """
     path = segment_path(log.directory, base_offset)
     cleaned = cleaned_path(path)

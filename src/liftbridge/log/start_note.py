@@ -1,11 +1,12 @@
 """Stores the start offset of a log beside its segments, so that the loss of its first files is noticed.
 
-Retention deletes files from the front, and so may a mistake. Only a note that is written first can tell them
-apart. A log gets its note with its second segment. Retention moves the offset forward before it deletes
-anything. So files before the noted offset are obsolete, and files missing after it are lost.
+Retention deletes the oldest files, but so can an operator's mistake. The start note, a small file with the
+log's start offset, distinguishes the two. A log gets its note with its second segment, and retention advances
+the note before it deletes anything. Files before the noted offset are therefore obsolete, and files missing
+after it are lost.
 
-There are two notes, because one fault may take a note together with the first segment: `start`, and
-`start.copy`. The higher one counts, as a log never gets offsets in front again. Both are little-endian:
+There are two notes, because one fault may destroy a note together with the first segment: `start`, and
+`start.copy`. The higher offset wins, because the start of a log never moves back. Both are little-endian:
 
     0   8s  magic, "LBSTART1"
     8  i64  start offset
@@ -33,13 +34,12 @@ _CHECKSUM = struct.Struct("<I")
 
 
 def read_start(directory: Path) -> int | None:
-    """Return the noted start offset of the log in a directory, or None without an undamaged note. Raises
-    OSError."""
+    """Return the log's stored start offset, or None if no note is intact. Raises OSError."""
     return _newest(_read_all(directory))
 
 
 def recover_start(directory: Path) -> int | None:
-    """As `read_start`, and write the notes again if the first one is lost or outdated."""
+    """Like `read_start`, but also rewrite the notes if the first one is lost or outdated."""
     noted = _read_all(directory)
     start = _newest(noted)
     if start is not None and noted[0] != start:
@@ -56,7 +56,7 @@ def _newest(noted: list[int | None]) -> int | None:
 
 
 def read_number(path: Path, magic: bytes) -> int | None:
-    """Return the number in a note of this form, or None if it is missing or damaged. Raises OSError."""
+    """Return the number in a checksummed note file, or None if it is missing or damaged. Raises OSError."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -69,7 +69,7 @@ def read_number(path: Path, magic: bytes) -> int | None:
 
 
 def write_number(path: Path, magic: bytes, number: int) -> None:
-    """Replace a note of this form durably. Raises OSError."""
+    """Durably replace a checksummed note file that holds one number. Raises OSError."""
     body = _BODY.pack(magic, number)
     replace_log_file(path, body + _CHECKSUM.pack(crc32c(body)))
 

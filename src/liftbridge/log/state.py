@@ -1,12 +1,12 @@
-"""The state that the parts of a log share: its segments, its options, and whether it can be used.
+"""The state that the components of a log share: its segments, its options, and whether it can be used.
 
 `LogWriter` appends to the active segment, `LogReader` reads all segments, and `LogMaintenance` replaces and
 removes sealed ones.
 
 Invariants:
 
-- The ranges of the segments are contiguous. Each change replaces `segments` as a whole. So whoever has read
-  it once sees a consistent log, without a lock.
+- The ranges of the segments are contiguous. Each change replaces `segments` as a whole. A thread that reads
+  the attribute once therefore has a consistent snapshot, without a lock.
 - `segments` and the active segment change only while `lock` is held.
 """
 
@@ -25,12 +25,12 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import try_write_index
 from liftbridge.log.options import LogOptions
 from liftbridge.log.segment_codecs import SegmentCodecs
-from liftbridge.log.segments import Before, SealedSegment
+from liftbridge.log.segments import PrecedingBatch, SealedSegment
 
 
-@dataclass(frozen=True)
-class Segments:
-    """The segments of a log at one moment."""
+@dataclass(frozen=True, slots=True)
+class SegmentSnapshot:
+    """An immutable snapshot of the segments of a log."""
 
     sealed: tuple[SealedSegment, ...]
     active: Segment
@@ -39,10 +39,10 @@ class Segments:
     def start(self) -> int:
         return self.sealed[0].base_offset if self.sealed else self.active.base_offset
 
-    def before(self, sealed: SealedSegment) -> Before:
+    def before(self, sealed: SealedSegment) -> PrecedingBatch:
         """Return the end of the segment before a sealed one."""
         at = self.sealed.index(sealed)
-        return self.sealed[at - 1].behind if at else Before()
+        return self.sealed[at - 1].behind if at else PrecedingBatch()
 
     def stored_until(self, sealed: SealedSegment) -> int:
         """Return a time (ns) by which a segment was complete: the earliest creation of a later one."""
@@ -58,25 +58,31 @@ class Segments:
 
 
 class LogState(LogTail):
-    """The state of one log.
+    """The state shared by the writer, the reader and the maintenance of one log.
 
     Attributes:
-        directory, stream_id, partition: where the log is, and which partition it belongs to.
-        options: the current options.
-        codecs: encode and decode the bodies of batches.
-        segments: the segments at this moment.
         attributes: the attributes of all sealed segments combined, also of removed ones.
-        known: what the log knows of its newest messages.
+        known: the ids and sequence numbers of recent messages, for deduplication.
         erased: the offsets whose records no subscriber may get, ascending. The files may still have them.
-        replacements: how often records were removed for others to take their offsets, or were repaired.
+        replacements: the number of truncations and repairs so far.
         failed: why the log accepts no more changes, or None.
         read_only: the error of the file system since it is read-only, or None.
-        closed: whether `Log.close` was called.
         lock: held during each change. Only a truncation waits for the disk while it holds the lock.
     """
 
+    __slots__ = (
+        "attributes",
+        "codecs",
+        "directory",
+        "erased",
+        "known",
+        "partition",
+        "replacements",
+        "stream_id",
+    )
+
     options: LogOptions
-    segments: Segments
+    segments: SegmentSnapshot
 
     def __init__(
         self,
@@ -85,7 +91,7 @@ class LogState(LogTail):
         partition: int,
         options: LogOptions,
         codecs: SegmentCodecs,
-        segments: Segments,
+        segments: SegmentSnapshot,
     ) -> None:
         self.directory = directory
         self.stream_id = stream_id
@@ -112,8 +118,8 @@ class LogState(LogTail):
         """Raise LogFailedError or LogClosedError if the log accepts no changes."""
         if self.failed is not None:
             raise LogFailedError(
-                f"{self.directory}: the log takes nothing since a write or an fsync failed ({self.failed}); "
-                "check the disk"
+                f"{self.directory}: the log accepts no changes since a write or an fsync failed "
+                f"({self.failed}); check the disk"
             ) from self.failed
         if self.closed:
             raise LogClosedError(f"{self.directory}: the log is closed")

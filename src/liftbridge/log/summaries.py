@@ -1,8 +1,8 @@
-"""Keeps the summaries of subjects and keys, with which a search skips most of a segment.
+"""Maintains summaries of subjects and keys, which let a filtered search skip most of a segment.
 
-Appends know nothing of summaries. The first search that needs one makes it, instead of checking the records.
-A summary describes a chunk: about `CHUNK_BYTES` of a segment. So the active segment has summaries, too,
-except for its last chunk. `native/log/summary.h` has their contents.
+Appends do not maintain summaries. The first search that needs one builds it, in place of checking the
+records. A summary describes a chunk: about `CHUNK_BYTES` of a segment. So the active segment has summaries,
+too, except for its last chunk. `native/log/summary.h` has their contents.
 
 `<base offset>.summary` is a sparse file. Chunk n has the slot at n * `SLOT_BYTES`, little-endian:
 
@@ -13,14 +13,15 @@ except for its last chunk. `native/log/summary.h` has their contents.
    18        body: the summary; in an encrypted segment it is encoded like a batch, with the same key
   end   16s  XXH3-128 of the identity of the chunk, and of everything before
 
-The index file cannot hold them: released versions take a longer index file for damaged.
+The index file cannot hold them: released versions treat a longer index file as damaged.
 
 Invariants:
 
-- A summary never decides what data exists. If anything is wrong with it, it is made again. So it needs no
-  sync, and anybody may delete the file.
-- A slot counts only for the batches that it was made of. Released versions truncate and replace segments, and
-  leave the file. The identity has the header of the batch after the chunk, whose CRC covers the CRCs before.
+- A summary never decides what data exists. An invalid summary is rebuilt, so the file needs no sync and is
+  always safe to delete.
+- A slot is valid only for the batches that it was built from. Released versions truncate and replace
+  segments, and leave the file. The identity has the header of the batch after the chunk, whose CRC covers the
+  CRCs before.
 - A file does not outlive its segment, and no write to it follows `Log.close`.
 """
 
@@ -42,7 +43,7 @@ from liftbridge.util.durable_files import write_all
 
 CHUNK_BYTES = 8 << 20
 SLOT_BYTES = CHUNK_BYTES // 8
-SMALLEST_CHUNK_BYTES = 64 << 10  # to read a smaller one is faster than to open its summary
+SMALLEST_CHUNK_BYTES = 64 << 10  # reading a smaller chunk is faster than opening its summary
 _CHUNKS_AT_ONCE = 64
 
 _MAGIC = b"LBSUMRY1"
@@ -51,10 +52,10 @@ _IDENTITY = struct.Struct("<16sIqqqQqQqQ")
 _END = struct.Struct("<Qq")
 _BATCH_HEADER_BYTES = 80
 _DIGEST_BYTES = 16
-_NO_BATCH = 0x8000  # an attribute that no batch has, so that an encrypted summary cannot pass for one
+_NO_BATCH = 0x8000  # no batch has this attribute, so an encrypted summary cannot be mistaken for a batch
 
 
-class _Chunk(NamedTuple):
+class _SegmentChunk(NamedTuple):
     number: int
     first_offset: int
     position: int
@@ -63,19 +64,18 @@ class _Chunk(NamedTuple):
 
 
 @dataclass
-class Forecast:
-    """Where records may pass a filter.
+class MatchForecast:
+    """The ranges of offsets in which records may pass a filter, according to the summaries.
 
-    Attributes:
-        known: the offsets that it is about.
-        admitted: the ranges of these that have to be read, in their order. No two of them touch.
+    `known` is the range that the forecast covers. `admitted` lists the parts of it that have to be read, in
+    order; no two of them are adjacent.
     """
 
     known: range = range(0)
     admitted: list[range] = field(default_factory=list)
 
     @classmethod
-    def of(cls, known: range, pairs: list[tuple[int, int]]) -> Forecast:
+    def of(cls, known: range, pairs: list[tuple[int, int]]) -> MatchForecast:
         admitted: list[range] = []
         for first, following in sorted(pairs):
             part = range(max(first, known.start), min(following, known.stop))
@@ -86,8 +86,10 @@ class Forecast:
         return cls(known, admitted)
 
 
-class Summaries:
-    """The summaries of one log. Several threads may use them. `opening` is the lock of `LogReader`."""
+class ChunkSummaries:
+    """The thread-safe store of one log's chunk summaries. `opening` is the lock of `LogReader`."""
+
+    __slots__ = ("_making", "_opening", "_state")
 
     def __init__(self, state: LogState, opening: threading.Lock) -> None:
         self._state = state
@@ -96,40 +98,41 @@ class Summaries:
 
     def forecast(
         self, segment: Segment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
-    ) -> Forecast:
+    ) -> MatchForecast:
         """Return a forecast for the first offsets of `wanted`, or with `reverse` for its last ones.
 
-        These are in the segment. One summary is made at most. What has none is admitted, so the read that
-        follows reports damage and errors of the disk. With `nowait`, may raise BlockingIOError.
+        Those offsets must be in `segment`. At most one summary is built. A chunk without a summary is
+        admitted, so that the following read reports any damage or disk error. With `nowait`, may raise
+        BlockingIOError.
         """
         low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
         if low >= high or segment.holes or not segment.count or segment.fileno() < 0:
-            return Forecast.of(range(low, high), [(low, high)])
+            return MatchForecast.of(range(low, high), [(low, high)])
         offset, pairs = high - 1 if reverse else low, list[tuple[int, int]]()
-        for turn in range(_CHUNKS_AT_ONCE):
-            chunk = _Chunk(*chunk_at(segment, offset, CHUNK_BYTES))
+        for attempt in range(_CHUNKS_AT_ONCE):
+            chunk = _SegmentChunk(*chunk_at(segment, offset, CHUNK_BYTES))
             found, is_worthwhile = None, self._is_worthwhile(segment, chunk)
             if is_worthwhile:
                 if nowait:
                     raise BlockingIOError(f"the summary of {segment.path} is in a file")
-                found = self._admitted(segment, chunk, only, may_make=not turn)
-            if found is None and turn:
+                found = self._admitted(segment, chunk, only, may_make=not attempt)
+            if found is None and attempt:
                 break
             pairs += [(chunk.first_offset, chunk.next_offset)] if found is None else found
             offset = chunk.first_offset - 1 if reverse else chunk.next_offset
             if found is None or not low <= offset < high:
                 break
         known = range(max(low, offset + 1), high) if reverse else range(low, min(offset, high))
-        return Forecast.of(known, pairs)
+        return MatchForecast.of(known, pairs)
 
-    def _is_worthwhile(self, segment: Segment, chunk: _Chunk) -> bool:
+    def _is_worthwhile(self, segment: Segment, chunk: _SegmentChunk) -> bool:
         """Return whether a chunk is complete, and large enough."""
         is_sealed = segment.base_offset < self._state.segments.active.base_offset
         is_complete = is_sealed or (chunk.number + 1) * CHUNK_BYTES <= chunk.stop < segment.end
         return is_complete and chunk.stop - chunk.position >= SMALLEST_CHUNK_BYTES
 
     def _admitted(
-        self, segment: Segment, chunk: _Chunk, only: RecordFilter, *, may_make: bool
+        self, segment: Segment, chunk: _SegmentChunk, only: RecordFilter, *, may_make: bool
     ) -> list[tuple[int, int]] | None:
         try:
             identity = self._identity(segment, chunk)
@@ -141,14 +144,14 @@ class Summaries:
         except (CorruptBatchError, OSError, ValueError):
             return None
 
-    def _identity(self, segment: Segment, chunk: _Chunk) -> bytes:
+    def _identity(self, segment: Segment, chunk: _SegmentChunk) -> bytes:
         log = self._state.stream_id.bytes, self._state.partition
         place = _IDENTITY.pack(*log, segment.base_offset, segment.created, segment.end_offset, *chunk)
         if chunk.stop < segment.end:
             return place + segment.read(chunk.stop, _BATCH_HEADER_BYTES)
         return place + _END.pack(segment.count, segment.last_crc)
 
-    def _make(self, segment: Segment, chunk: _Chunk, identity: bytes) -> bytes:
+    def _make(self, segment: Segment, chunk: _SegmentChunk, identity: bytes) -> bytes:
         summary = summarise(segment, chunk.position, chunk.stop)
         attributes, body = _NO_BATCH, summary
         if segment.codec is not None and segment.codec.encrypted:
@@ -161,13 +164,13 @@ class Summaries:
         return summary
 
 
-def _place(segment: Segment, chunk: _Chunk) -> dict[str, int]:
-    """Return what the encryption of a summary authenticates, in the terms of a batch."""
+def _place(segment: Segment, chunk: _SegmentChunk) -> dict[str, int]:
+    """Return the values that a summary's encryption authenticates, expressed as batch header fields."""
     offsets = {"base_offset": chunk.first_offset, "max_timestamp": chunk.next_offset}
     return {**offsets, "base_timestamp": segment.created, "epoch": chunk.stop, "count": 0, "last_delta": 0}
 
 
-def _load(segment: Segment, chunk: _Chunk, identity: bytes) -> bytes | None:
+def _load(segment: Segment, chunk: _SegmentChunk, identity: bytes) -> bytes | None:
     """Return the summary in the slot of a chunk, or None if it is missing or not valid."""
     try:
         fd = os.open(summary_path(segment.path), os.O_RDONLY | os.O_CLOEXEC)
@@ -190,14 +193,14 @@ def _load(segment: Segment, chunk: _Chunk, identity: bytes) -> bytes | None:
         return None
 
 
-def _store(segment: Segment, chunk: _Chunk, content: bytes) -> None:
+def _store(segment: Segment, chunk: _SegmentChunk, content: bytes) -> None:
     path = summary_path(segment.path)
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
     try:
         write_all(fd, content, chunk.number * SLOT_BYTES)
     finally:
         os.close(fd)
-        # Whoever removes a segment removes its summaries afterwards. That may have happened already.
+        # If the segment was removed concurrently, its summary file may have been deleted before this write.
         if not _is_in_place(segment):
             path.unlink(missing_ok=True)
 

@@ -1,10 +1,10 @@
 """Limits the disk bandwidth of retention and compaction: a token bucket that all workers share.
 
-A worker takes tokens after it has used the disk, and waits while the bucket is in debt. So a piece of work
-may exceed the size of the bucket, nobody has to know its cost in advance, and all workers together still keep
+A worker takes tokens after it has used the disk, and waits while the bucket is in debt. A unit of work can
+therefore exceed the bucket size and need not know its cost in advance, while all workers together still keep
 to the rate.
 
-Invariant: after `stop` nobody waits here, so a server can stop when each worker has finished its piece.
+Invariant: no worker waits here after `stop`, so shutdown waits only for each worker's current unit of work.
 """
 
 from __future__ import annotations
@@ -19,14 +19,10 @@ _BURST_SECONDS = 0.1  # the size of the bucket, in seconds at the full rate
 
 
 class Throttle:
-    """Limits bytes per second. Usable from several threads.
+    """A thread-safe rate limiter for disk I/O. A rate of 0 means no limit.
 
-    Arguments:
-        bytes_per_second: 0 for no limit.
-        clock: returns seconds, and never goes back.
-        wait: waits for so many seconds, or until the throttle is stopped.
-
-    Raises ValueError if the rate is negative.
+    Tests replace `clock`, a monotonic time in seconds, and `wait`, which sleeps until a timeout or until the
+    throttle is stopped. Raises ValueError if the rate is negative.
     """
 
     def __init__(
@@ -37,13 +33,13 @@ class Throttle:
         wait: Callable[[float], object] | None = None,
     ) -> None:
         if bytes_per_second < 0:
-            raise ValueError(f"{bytes_per_second} bytes per second is no rate; 0 means no limit")
+            raise ValueError(f"{bytes_per_second} bytes per second is not a valid rate; 0 means no limit")
         self.bytes_per_second = bytes_per_second
         self._clock = clock
         self._stopped = threading.Event()
         self._wait = self._stopped.wait if wait is None else wait
         self._lock = threading.Lock()
-        self._saved = bytes_per_second * _BURST_SECONDS  # bytes; negative is debt
+        self._tokens = bytes_per_second * _BURST_SECONDS  # bytes; negative is debt
         self._filled_at = clock()
 
     def take(self, count: int) -> None:
@@ -51,20 +47,20 @@ class Throttle:
 
         Raises CleaningStoppedError after `stop`, also if that is called meanwhile.
         """
-        delay = self._owe(count) if self.bytes_per_second else 0.0
+        delay = self._debit(count) if self.bytes_per_second else 0.0
         if delay > 0:
             self._wait(delay)
         if self._stopped.is_set():
             raise CleaningStoppedError("cleaning was stopped; the next run begins where this one did")
 
-    def _owe(self, count: int) -> float:
+    def _debit(self, count: int) -> float:
         with self._lock:
             now = self._clock()
-            self._saved += (now - self._filled_at) * self.bytes_per_second
-            self._saved = min(self._saved, self.bytes_per_second * _BURST_SECONDS) - count
+            self._tokens += (now - self._filled_at) * self.bytes_per_second
+            self._tokens = min(self._tokens, self.bytes_per_second * _BURST_SECONDS) - count
             self._filled_at = now
-            return -self._saved / self.bytes_per_second
+            return -self._tokens / self.bytes_per_second
 
     def stop(self) -> None:
-        """Let every `take` raise CleaningStoppedError, also those that wait."""
+        """Make every current and future `take` raise CleaningStoppedError."""
         self._stopped.set()

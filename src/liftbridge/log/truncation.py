@@ -2,13 +2,13 @@
 
 First, the data that stays is synced. Then the files after the cut are deleted, the newest first. A new active
 segment is created at the cut. Its name proves from then on that everything before it existed. Finally, the
-file with the cut is truncated. If a start finds the new segment empty and the file before it too long, it
-completes the truncation (`recovery`).
+file with the cut is truncated. If recovery finds the new segment empty and the previous file too long, it
+completes the truncation.
 
 Invariants:
 
-- At any time, the name of a file shows where the log continues. So no offset is used twice because the log
-  was forgotten. That is why a file whose place the new segment takes is replaced and not deleted.
+- At any time, the name of a file shows where the log continues. A crash thus cannot reset the log and reuse
+  offsets. For this reason, a file with the same name as the new segment is replaced rather than deleted.
 - An index file is deleted before the data that it describes. Otherwise it would report a loss.
 - The log continues in a new segment. So deleted records cannot reappear after new ones, and no nonce is used
   twice.
@@ -27,7 +27,7 @@ from liftbridge._log import Segment
 from liftbridge.log.compaction_state import truncate_state
 from liftbridge.log.files import index_path, summary_path, sync_data
 from liftbridge.log.segments import (
-    Before,
+    PrecedingBatch,
     SealedSegment,
     open_segment,
     open_segments,
@@ -52,7 +52,7 @@ class Truncation:
         """Remove everything from an offset on. If it is inside a batch, remove the whole batch. Blocks.
 
         Returns the remaining sealed segments and the new active one, all of them on disk. Raises
-        CorruptBatchError; OSError, and then only recovery can decide what the files mean.
+        CorruptBatchError or OSError. After an OSError, only recovery can restore a consistent state.
         """
         log, active = self.log, self.log.segments.active
         files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
@@ -66,14 +66,17 @@ class Truncation:
         files = files[:count]
         path = write_segment(log.directory, log.header(start, time.time_ns()), log.codecs)
         if files:
-            before = files[-2].behind if len(files) > 1 else Before()
+            before = files[-2].behind if len(files) > 1 else PrecedingBatch()
             files[-1] = self._cut(files[-1], before, position, start, lost=lost)
-        fresh, _ = open_segment(path, os.O_RDWR, log.codecs, files[-1].behind if files else Before())
+        fresh, _ = open_segment(path, os.O_RDWR, log.codecs, files[-1].behind if files else PrecedingBatch())
         return files, fresh
 
     def _find_cut(self, files: list[SealedSegment], offset: int) -> tuple[int, int, int, bool]:
-        """Return how many files remain, the position at which to truncate the last one, the next offset, and
-        whether the offsets before it are lost."""
+        """Locate the truncation point for `offset`.
+
+        Returns how many files remain, the position at which to truncate the last one, the new next offset,
+        and whether the offsets just before it are lost.
+        """
         start, active = offset, self.log.segments.active
         for count in range(len(files), 0, -1):
             last = files[count - 1]
@@ -104,7 +107,7 @@ class Truncation:
         summary_path(sealed.path).unlink(missing_ok=True)
 
     def _cut(
-        self, sealed: SealedSegment, before: Before, position: int, following: int, *, lost: bool
+        self, sealed: SealedSegment, before: PrecedingBatch, position: int, following: int, *, lost: bool
     ) -> SealedSegment:
         """Truncate a segment at a position, the offset `following`. `before` precedes the segment."""
         open_segments.forget(sealed)
@@ -120,11 +123,11 @@ class Truncation:
 
 
 def begin_anew(log: LogState, offset: int) -> Segment:
-    """Let a log without records begin at an offset. Blocks.
+    """Make a log without records begin at `offset`. Blocks.
 
-    The old files are deleted before the new one is created. So after a crash, a start finds an empty log.
-    With both it would see a loss. Returns the new active segment, which is on disk. Raises OSError, and then
-    only recovery can decide what the files mean.
+    The old files are deleted before the new one is created. After a crash, recovery then finds an empty log;
+    if it found both, it would report lost offsets. Returns the new active segment, which is on disk. Raises
+    OSError, after which only recovery can restore a consistent state.
     """
     directory = log.directory
     old = [*(each.path for each in log.segments.sealed), log.segments.active.path]
@@ -138,5 +141,5 @@ def begin_anew(log: LogState, offset: int) -> Segment:
         summary_path(path).unlink(missing_ok=True)
     sync_directory(directory)
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
-    fresh, _ = open_segment(path, os.O_RDWR, log.codecs, Before())
+    fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PrecedingBatch())
     return fresh
