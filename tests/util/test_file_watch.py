@@ -49,7 +49,7 @@ async def test_each_way_to_replace_a_file_is_noticed_once(path, change, autojump
     change(path)
     await watch.wait_changed()
     watch.note_reading()
-    with trio.move_on_after(10 * file_watch.LOOK_SECONDS) as waiting:
+    with trio.move_on_after(10 * file_watch.POLL_INTERVAL) as waiting:
         await watch.wait_changed()
     assert waiting.cancelled_caught
 
@@ -62,7 +62,7 @@ async def test_file_is_left_alone_while_it_is_written(tmp_path, autojump_clock):
     async def write_slowly():
         with path.open("w") as file:
             for _ in range(20):
-                await trio.sleep(file_watch.LOOK_SECONDS / 2)
+                await trio.sleep(file_watch.POLL_INTERVAL / 2)
                 file.write("a line\n")
                 file.flush()
 

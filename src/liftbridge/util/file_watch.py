@@ -1,52 +1,60 @@
-"""Notices when files are replaced: certificates, keys, tokens and policies.
+"""Detects changes of files such as certificates, keys, tokens and policies.
 
 Editors and `liftbridge token` rename a new file over the old one, other programs write into it, and
-Kubernetes exchanges a symbolic link in the path. So this module compares what the paths lead to, once per
-second. Events of the kernel would not tell of changes on network file systems.
+Kubernetes swaps a symbolic link in the path. This module therefore polls the target of each path once per
+second. Kernel events would miss changes on network file systems. It uses anyio, because the client imports
+it.
 
 Invariants:
-- A file that is still being written is left alone until it has stayed the same for a second.
+- A file that is still being written is not reported until it has been unchanged for a second.
 - Each change is reported once, also if it happened before `wait_changed` was called.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from os import PathLike
 from pathlib import Path
 
 import anyio
 import anyio.to_thread
 
-from liftbridge.util.file_state import FileState, state_of
+POLL_INTERVAL = 1.0
 
-LOOK_SECONDS = 1.0
+FileState = tuple[int, ...]
 
-_Found = dict[Path, "FileState | None"]
+
+def state_of(path: str | PathLike[str]) -> FileState | None:
+    """Return a fingerprint that changes when a file is written or replaced, or None if it is missing."""
+    try:
+        found = Path(path).stat()
+    except (OSError, ValueError):
+        return None
+    return (found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
 
 
 class FileWatch:
-    """Compares files with what they were when they were read."""
+    """A watcher that compares files with their state at the time when they were last read."""
 
     def __init__(self, paths: Collection[Path]) -> None:
         self._paths = paths
-        self._read = self._look()
+        self._states_when_read = self._current_states()
 
     def note_reading(self) -> None:
-        """Take the files as they are now for read. To be called before they are read, so that a change
-        meanwhile is noticed. This blocks."""
-        self._read = self._look()
+        """Record the files' state. Call it before reading them, so that no change is missed. Blocks."""
+        self._states_when_read = self._current_states()
 
     async def wait_changed(self) -> None:
-        """Return when a file differs from what was read."""
+        """Wait until a file has changed since it was last read."""
         if not self._paths:
             await anyio.sleep_forever()
-        before = self._read
+        before = self._states_when_read
         while True:
-            await anyio.sleep(LOOK_SECONDS)
-            now = await anyio.to_thread.run_sync(self._look)
-            if now == before != self._read:
+            await anyio.sleep(POLL_INTERVAL)
+            now = await anyio.to_thread.run_sync(self._current_states)
+            if now == before != self._states_when_read:
                 return
             before = now
 
-    def _look(self) -> _Found:
+    def _current_states(self) -> dict[Path, FileState | None]:
         return {path: state_of(path) for path in self._paths}

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta, timezone
 
 
 def time_as_text(nanoseconds: int) -> str:
-    """A time in UTC to the millisecond; `-` for 0, which means never."""
+    """Format a timestamp in UTC to the millisecond. 0 means never, and becomes `-`."""
     if not nanoseconds:
         return "-"
     seconds, rest = divmod(nanoseconds, 1_000_000_000)
@@ -21,14 +21,14 @@ def time_as_text(nanoseconds: int) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """Return a number of things, the noun in its plural where it belongs."""
+    """Return a number with a noun, in the plural where needed, such as `2 batches`."""
     if number == 1:
         return f"1 {noun}"
     return f"{number} {noun}es" if noun.endswith("ch") else f"{number} {noun}s"
 
 
 def duration_text(value: timedelta) -> str:
-    """A duration as the flags take it, such as `1h30m`."""
+    """Format a duration as command-line flags accept it, such as `1h30m`."""
     rest, parts = value // timedelta(milliseconds=1), []
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
         number, rest = divmod(rest, length)

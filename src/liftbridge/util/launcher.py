@@ -1,8 +1,7 @@
-"""Starts a server as a child process, and learns when and where it serves clients.
+"""Starts a server as a child process, and finds out when it is ready and on which addresses.
 
 The pytest fixture, the benchmark and `liftbridge dev --nodes` use it. The server reports its addresses over
-the protocol with which it reports to systemd (`broker/obs/notify.py`), so nothing depends on the text of its
-log.
+systemd's notification protocol (`broker/obs/notify.py`), so nothing depends on the text of its log.
 
 Only the standard library is imported, because the fixture loads the client while the server starts.
 """
@@ -29,22 +28,21 @@ _POLL_SECONDS = 0.05
 
 @dataclass(frozen=True)
 class Ready:
-    """Where a server listens, and the URLs of its NATS servers without credentials."""
+    """The addresses that a server reports when it is ready. The NATS URLs have no credentials."""
 
     host: str
     port: int
     nats: tuple[str, ...]
 
     def encode(self) -> str:
-        """Return the line with which a server reports this."""
+        """Return the notification line in which a server reports these addresses."""
         return _FIELD + json.dumps(asdict(self))
 
 
 class Readiness:
-    """Receives the notification of one server. Keep it open until that server has exited.
+    """A socket that receives one server's readiness notification. Keep it open until that server exits.
 
-    Attributes:
-        environment: the variables to add to those of the server.
+    Add `environment` to the environment variables of the server.
     """
 
     def __init__(self) -> None:

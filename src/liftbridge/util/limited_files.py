@@ -1,6 +1,6 @@
 """Reads small files that an operator names, such as settings, policies and secrets.
 
-Invariant: a wrong path, such as that of a log or a device, does not fill the memory.
+Invariant: a wrong path, such as that of a log or a device, cannot exhaust the memory.
 """
 
 from __future__ import annotations

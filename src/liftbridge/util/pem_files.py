@@ -1,10 +1,9 @@
-"""Loads certificates and keys from PEM files, also as editors and authorities deliver them.
+"""Loads certificates and keys from PEM files, tolerating the quirks of editors and certificate authorities.
 
-OpenSSL silently skips a certificate behind a byte order mark, and does not read UTF-16. It fails on files
-that were concatenated without a line break. It takes the first certificate of a file for that of the server,
-but some authorities put the chain in another order. Files that OpenSSL reads correctly are given to it as
-they are. Others are corrected in memory, or where the system has no files in memory, in a temporary file for
-this user only.
+OpenSSL silently skips a certificate after a byte order mark, and does not read UTF-16. It fails on files that
+were concatenated without a line break. It assumes that the first certificate of a file is the server's, but
+some authorities put the chain in another order. Files that OpenSSL reads correctly are given to it as they
+are. Others are corrected in memory, or in a private temporary file on systems without `memfd_create`.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ _JOINED = re.compile(r"(?<=-----)[ \t\ufeff]*(?=-----BEGIN )")
 
 
 def load_authorities(context: ssl.SSLContext, file: str | PathLike[str]) -> None:
-    """Trust the authorities in a file. Raises OSError, ssl.SSLError, ValueError."""
+    """Trust the CA certificates in a file. Raises OSError, ssl.SSLError, ValueError."""
     data = Path(file).read_bytes()
     text = _text(data)
     if _is_clean(data, text):
-        # Not the method of `context`, which may call this function.
+        # Call the base class, because a subclass may override the method to call this function.
         ssl.SSLContext.load_verify_locations(context, cafile=file)
     else:
         certificates = "\n".join(_CERTIFICATE.findall(text))
@@ -45,7 +44,7 @@ def load_pair(
     key: str | PathLike[str] | None = None,
     password: Password = None,
 ) -> None:
-    """Use a certificate with its chain, and its key. Raises OSError, ssl.SSLError, ValueError."""
+    """Load a certificate chain and its private key. Raises OSError, ssl.SSLError, ValueError."""
     with ExitStack() as files:
         chain = files.enter_context(_readable(certificate, in_order))
         secret = None if key is None else files.enter_context(_readable(key, str))
@@ -53,7 +52,7 @@ def load_pair(
 
 
 def in_order(text: str) -> str:
-    """Return the content of a file with the certificate of the server before those that have issued it."""
+    """Reorder PEM text so that the server's certificate comes first, followed by its issuers."""
     blocks = _CERTIFICATE.findall(text)
     try:
         found = [_Certificate(block, *_names(block)) for block in blocks]
@@ -81,7 +80,7 @@ class _Certificate(NamedTuple):
 def _names(block: str) -> tuple[bytes, bytes]:
     """Return the encoded issuer and subject of a certificate (RFC 5280, section 4.1). Raises ValueError.
 
-    `ssl` cannot tell them, and liftbridge-client does not depend on cryptography.
+    `ssl` does not expose these names, and liftbridge-client does not depend on cryptography.
     """
     (certificate,) = _elements(ssl.PEM_cert_to_DER_cert(block), 1)
     (signed,) = _elements(certificate, 1)
@@ -95,7 +94,7 @@ def _elements(der: bytes, count: int) -> Iterator[bytes]:
     for _ in range(count):
         _tag, size = der[:2]
         begin = 2
-        if size > 0x80:  # so many further bytes hold the size
+        if size > 0x80:  # long form: the low bits are the number of length bytes
             begin += size - 0x80
             size = int.from_bytes(der[2:begin], "big")
         yield der[begin : begin + size]
@@ -103,18 +102,17 @@ def _elements(der: bytes, count: int) -> Iterator[bytes]:
 
 
 def read_certificates(file: str | PathLike[str]) -> bytes:
-    """Return the certificates of a file, that of the server first. Raises OSError."""
+    """Return the PEM content of a file with the server's certificate first. Raises OSError."""
     return in_order(read_text(file)).encode()
 
 
 def read_text(file: str | PathLike[str]) -> str:
-    """Return the content of a file, however it was saved. Raises OSError."""
+    """Return the text of a PEM file, whatever its encoding and line endings. Raises OSError."""
     return _text(Path(file).read_bytes())
 
 
 def _text(data: bytes) -> str:
-    """Return the content of a file as text, with each block on a new line. What is outside of the blocks may
-    have any encoding."""
+    """Decode a PEM file and start each block on a new line. Text outside blocks may have any encoding."""
     try:
         text = decode(data, secret=True)
     except TextError:
@@ -128,7 +126,7 @@ def _is_clean(data: bytes, text: str) -> bool:
 
 @contextmanager
 def _readable(file: str | PathLike[str], correct: Callable[[str], str]) -> Iterator[str | PathLike[str]]:
-    """Yield a file that OpenSSL reads correctly: this one, or one in memory."""
+    """Yield a path that OpenSSL reads correctly: `file` itself, or a corrected copy."""
     data = Path(file).read_bytes()
     text = _text(data)
     corrected = correct(text)
@@ -142,6 +140,6 @@ def _readable(file: str | PathLike[str], correct: Callable[[str], str]) -> Itera
             memory.flush()
             yield f"/proc/self/fd/{descriptor}"
         return
-    with tempfile.TemporaryDirectory() as directory:  # Windows lets nobody else open a NamedTemporaryFile
+    with tempfile.TemporaryDirectory() as directory:  # on Windows, a NamedTemporaryFile cannot be reopened
         (temporary := Path(directory, "corrected.pem")).write_bytes(corrected.encode())
         yield temporary

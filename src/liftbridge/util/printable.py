@@ -1,15 +1,19 @@
-"""Text that others have chosen, as it may appear in a log or on a terminal.
+"""Makes untrusted text and URLs safe to show in a log or on a terminal.
 
-Everything that a reader would not see becomes an escape: line breaks and other controls, marks that change
-the direction of text, and characters without a width. So no text can forge a line, control a terminal, or
-pass for another text.
+`printable` escapes everything that a reader would not see: line breaks and other control characters,
+bidirectional marks, and zero-width characters. Text therefore cannot forge a log line, control a terminal, or
+pass for other text. `hide_users` masks the credentials in URLs.
 
-Tests: tests/cli/test_cli_values.py.
+Tests: tests/cli/test_cli_values.py, tests/broker/config/test_config_values.py.
 """
 
 from __future__ import annotations
 
-# Unicode counts them as letters or accents, but nothing is shown for them.
+import re
+
+_NEXT_URL = re.compile(r"(?<=[\s,])(?=(?:nats|tls)://)")
+_USER = re.compile(r"^(\[?(?:\w+://)?).*@", re.DOTALL)
+# Characters that Unicode classifies as letters or accents, but that are invisible.
 _BLANK = frozenset("\u034f\u115f\u1160\u17b4\u17b5\u3164\uffa0")
 
 
@@ -21,3 +25,11 @@ def printable(text: str) -> str:
         each if each.isprintable() and each not in _BLANK else each.encode("unicode_escape").decode()
         for each in text
     )
+
+
+def hide_users(text: str) -> str:
+    """Replace the credentials in one or more URLs, which is everything before the last @, with `***`.
+
+    The URLs need not be valid: a password may contain any character, including URL delimiters.
+    """
+    return "".join(_USER.sub(r"\1***@", url) for url in _NEXT_URL.split(text))

@@ -1,7 +1,7 @@
-"""Creates files for their owner only, such as tokens, and backups, which have messages in plain text.
+"""Creates files that only their owner can read, for backups, which contain messages in plain text.
 
-Invariant: one process at a time writes a file of `open_private`. It holds a lock until it closes the file,
-also when it renames or deletes it.
+Invariant: only one process at a time writes a file opened with `open_private`. It holds a lock until it
+closes the file, even while it renames or deletes it.
 
 Tests: tests/cli/test_cli_backup.py.
 """
@@ -14,28 +14,28 @@ import os
 from pathlib import Path
 from typing import BinaryIO
 
-OWNER = 0o600
+_OWNER_ONLY = 0o600
 _GROUP_READS = 0o040
 # Some network file systems have no locks.
 _NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def open_private(path: Path, replaced: Path | None = None) -> BinaryIO:
-    """Create or empty a file that only its owner can read, and their group if it may read `replaced`.
+    """Create or truncate a file for its owner only. The group may read it if it may read `replaced`.
 
-    It can be written and read. Raises OSError, also if another process is writing it.
+    The file is opened for reading and writing. Raises OSError, including when another process is writing it.
     """
-    mode = OWNER
+    mode = _OWNER_ONLY
     if replaced is not None and replaced.exists():
         mode |= replaced.stat().st_mode & _GROUP_READS
     while True:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _OWNER_ONLY)
         file = os.fdopen(descriptor, "w+b")
         try:
             _lock(descriptor)
             if _is_named(descriptor, path):
                 os.ftruncate(descriptor, 0)
-                os.fchmod(descriptor, mode)  # the file may have been there, and the umask does not matter
+                os.fchmod(descriptor, mode)  # the file may have existed, and the umask must not apply
                 return file
         except BaseException:
             file.close()
@@ -55,7 +55,7 @@ def _lock(descriptor: int) -> None:
 
 
 def _is_named(descriptor: int, path: Path) -> bool:
-    """Whether an open file still has this name."""
+    """Return whether `path` still refers to the open file."""
     try:
         return os.path.samestat(os.fstat(descriptor), path.stat())
     except FileNotFoundError:

@@ -1,8 +1,8 @@
-"""How we start child processes: without the Ctrl-C of the terminal, and so that they end with this process.
+"""Starts child processes that do not get the terminal's Ctrl-C, and that exit when this process dies.
 
-They get their own process group, not their own session. Linux first distributes CPU time between sessions. A
-message passes through several of these processes, so with a session each they would wait longer for each
-other, on a busy machine for seconds.
+Children get their own process group, but not their own session. Linux divides CPU time between sessions
+first. A message passes through several of these processes, so with one session each they would wait longer
+for each other, for seconds on a busy machine.
 
 Tests: tests/cli/test_cli_dev.py.
 """
@@ -18,17 +18,17 @@ OWN_GROUP: dict[str, Any] = (
     {"process_group": 0} if sys.version_info >= (3, 11) else {"start_new_session": True}
 )
 
-# What starts the child. The shell becomes the program (exec keeps the process id $$), after leaving behind
-# another that reads from a pipe of which we hold the only writing end. A line on the pipe lets this guard go;
-# the end of the pipe without a line means that we are gone without a word, and it kills the program.
-# The program never runs unguarded, not even for a moment. No code of ours runs between fork and exec, no
-# particular thread has to stay alive as with Linux's parent-death signal, and macOS needs nothing else.
+# The shell script that starts a child. It forks a guard, which reads from a pipe whose only write end we
+# hold, and then becomes the program (exec keeps the process id $$). A line on the pipe releases the guard.
+# End of file without a line means that this process has died, and the guard then kills the program. The
+# program never runs unguarded, none of our code runs between fork and exec, no particular thread has to stay
+# alive as with Linux's parent-death signal, and the script also works on macOS.
 _GUARD = 'exec 3<&0; ( read -r word <&3 || kill -KILL $$ ) >/dev/null 2>&1 & exec "$@" 3<&- </dev/null'
 
 
 def guarded(command: Sequence[str]) -> list[str]:
-    """Return the command that runs a program which is killed when this process dies.
+    """Wrap a command so that its program is killed when this process dies.
 
-    Its standard input must be a pipe. Write a line there once the program has ended and was waited for.
+    Its standard input must be a pipe. Write a line to it after the program has exited and been reaped.
     """
     return ["/bin/sh", "-c", _GUARD, "liftbridge-guard", *command]

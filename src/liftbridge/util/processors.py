@@ -1,7 +1,7 @@
-"""How much processor time this process may use, on Linux.
+"""Determines how much CPU time this process may use on Linux.
 
 A container sees all processors of its machine, but a quota of its control group may allow far less. The
-kernel stops a process that has used up its quota for the rest of the period, mostly 100 ms.
+kernel throttles a process that has used up its quota for the rest of the period, usually 100 ms.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ def usable_processors(memberships: Path = MEMBERSHIPS, groups: Path = GROUPS) ->
 
 
 def _directories(memberships: Path, groups: Path) -> Iterator[Path]:
-    """Yield the directories of the process's groups and of their parents. Some may not exist: in a container,
-    the root is often its own group."""
+    """Yield the directories of this process's cgroups and of their parents.
+
+    Some may not exist, because a container often sees its own cgroup as the root.
+    """
     try:
         lines = memberships.read_text(errors="surrogateescape").splitlines()
     except OSError:

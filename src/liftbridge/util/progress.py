@@ -1,4 +1,4 @@
-"""Shows a progress bar on a terminal. Elsewhere it shows nothing, or lines now and then.
+"""Shows a progress bar on a terminal, or reports progress periodically when output is redirected.
 
 Tests: tests/bench/test_bench_parts.py.
 """
@@ -11,14 +11,13 @@ from collections.abc import Callable
 from typing import TextIO
 
 _WIDTH = 30
-_TELL_SECONDS = 10.0
+_REPORT_INTERVAL = 10.0
 
 
 class ProgressBar:
-    """Shows the progress of a run during its block.
+    """A context manager that draws a progress bar, if the stream is a terminal and the bar is `wanted`.
 
-    `total` is the value of `update` at the end. Only terminals get output, and with `wanted` False not even
-    these. Where nothing is shown, `tell` is called now and then with what is done and the total.
+    When no bar is shown, `tell` is called every ten seconds with the completed amount and the total.
     """
 
     def __init__(
@@ -35,18 +34,18 @@ class ProgressBar:
         self._total = total
         self._label = label
         self._tell = tell
-        self._told = time.monotonic()
+        self._last_report = time.monotonic()
 
     def update(self, done: int, total: int | None = None) -> None:
-        """Show that `done` of the total are done; `total` replaces the earlier one."""
+        """Show that `done` units are complete. `total`, if given, replaces the previous total."""
         self._total = total or self._total
         if self.shown:
             share = min(1.0, done / max(1, self._total))
             bar = "#" * int(share * _WIDTH)
             self._stream.write(f"\r{self._label}  [{bar:<{_WIDTH}}] {share:4.0%}")
             self._stream.flush()
-        elif time.monotonic() >= self._told + _TELL_SECONDS:
-            self._told = time.monotonic()
+        elif time.monotonic() >= self._last_report + _REPORT_INTERVAL:
+            self._last_report = time.monotonic()
             self._tell(done, self._total)
 
     def __enter__(self) -> ProgressBar:

@@ -19,9 +19,9 @@ _HELP = str.maketrans({"\\": r"\\", "\n": r"\n"})
 
 @dataclass
 class Family:
-    """A metric with its samples: suffix of the name, labels and value of each.
+    """A metric family. Each sample consists of a name suffix, labels and a value.
 
-    `name` has its prefix, and `_total` for a counter. `text` is its meaning and unit.
+    `name` includes the prefix, and `_total` for a counter. `text` is the help text.
     """
 
     name: str
@@ -33,8 +33,7 @@ class Family:
         self.samples.append(("", labels, value))
 
     def add_histogram(self, bounds: Sequence[float], counts: Sequence[int], total: float) -> None:
-        """Add a histogram: the upper bounds of all buckets but the last, the number of values in each
-        bucket, and the sum of all values."""
+        """Add a histogram from its finite bucket bounds, the count per bucket, and the sum of all values."""
         assert len(counts) == len(bounds) + 1
         below = 0
         for bound, count in zip([*map(_number, bounds), "+Inf"], counts, strict=True):
@@ -45,8 +44,10 @@ class Family:
 
 
 class Families(list[Family]):
-    """Collects the metrics of the server, whose names begin with `liftbridge_`. A metric with labels is added
-    without a value, and gets its samples afterwards."""
+    """The list of the server's metric families, whose names get the prefix `liftbridge_`.
+
+    A metric with labels is added without a value, and gets its samples afterwards.
+    """
 
     def add(self, kind: Kind, name: str, text: str, value: float | None = None) -> Family:
         family = Family(f"liftbridge_{name}", kind, text)
@@ -63,7 +64,7 @@ class Families(list[Family]):
 
 
 def exposition(families: Sequence[Family]) -> bytes:
-    """Return the text format of metrics."""
+    """Render metric families in the Prometheus text format."""
     lines = []
     for family in families:
         lines.append(f"# HELP {family.name} {family.text.translate(_HELP)}")

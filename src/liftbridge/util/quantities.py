@@ -1,8 +1,9 @@
 """Parses and formats durations and sizes as people write them: `1h30m`, `7d`, `10GB`, `512MiB`.
 
 The configuration file, the environment and the command line use this module, so a text has the same meaning
-everywhere. Only a duration without a unit differs. In the files of the original it counts nanoseconds, in
-`--timeout 5` seconds, and elsewhere it is invalid. So the caller says which unit such a number has.
+everywhere. Only a duration without a unit differs. It means nanoseconds in the configuration files of the
+original Go server, means seconds in `--timeout 5`, and is invalid elsewhere, so the caller specifies the
+unit.
 
 Invariant: a text is read exactly, or refused with a ValueError that says why. Nothing silently becomes 0,
 which means "no limit" for many settings.
@@ -39,7 +40,7 @@ _TIME_UNITS = {
     "d": DAY,
     "w": 7 * DAY,
 }
-# More digits than any value has; it keeps int() cheap.
+# The limit of 30 digits exceeds every valid value, and keeps int() cheap.
 _NUMBER = r"(?=\.?[0-9])([0-9]{0,30})(?:\.([0-9]{0,30}))?"
 _BARE = re.compile(_NUMBER)
 _PART = re.compile(_NUMBER + "(" + "|".join(sorted(_TIME_UNITS, key=len, reverse=True)) + ")")
@@ -50,14 +51,10 @@ _SIZE = re.compile(r"\+?" + _NUMBER + "([kmgt])(i?)b", re.IGNORECASE)
 
 
 def parse_duration(text: str, bare: int | None = None) -> int:
-    """Return the nanoseconds that a duration means.
+    """Parse a duration such as "1h30m", "1.5d" or "250MS", and return it in nanoseconds.
 
-    Args:
-        text: numbers with units in any case, such as "1h30m", "1.5d" or "250MS".
-        bare: the nanoseconds that 1 means without a unit; None refuses such a number, unless it is 0.
-
-    Raises:
-        ValueError: the text is no duration, a negative one, or one of more than 292 years.
+    `bare` is the unit, in nanoseconds, of a number without a unit; with None, only 0 may lack a unit. Raises
+    ValueError if the text is not a duration, is negative, or exceeds 292 years.
     """
     body = (text[1:] if text[:1] in ("+", "-") else text).lower()
     if number := _BARE.fullmatch(body):
@@ -89,14 +86,14 @@ def _sum_of_parts(body: str) -> int:
 
 
 def _times(number: re.Match[str], unit: int) -> tuple[int, int]:
-    """A number times a unit: the whole part of the product, and 0 if that is all of it."""
+    """Multiply a decimal number by a unit. Return the integer part, and a remainder that is 0 if exact."""
     fraction = number[2] or ""
     more, rest = divmod(int(fraction or "0") * unit, 10 ** len(fraction))
     return int(number[1] or "0") * unit + more, rest
 
 
 def _hint(body: str) -> str:
-    """How to write what is nearly a duration, such as `3 days`; empty for anything else."""
+    """Suggest the correct spelling of a near miss such as `3 days`. Return "" for anything else."""
     likely = _WORDS.sub(lambda word: word[1][0], re.sub(r"[\s_]", "", body))
     parts = list(_PART.finditer(likely))
     written = "".join(part[0] for part in parts)
@@ -114,10 +111,10 @@ def parse_whole(text: str) -> int:
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes that a size means: a whole number, or one with a unit in any case.
+    """Parse a size in bytes: an integer, or a number with a case-insensitive unit.
 
-    KB, MB, GB and TB count thousands, KiB, MiB, GiB and TiB count 1024s. Raises ValueError for anything else,
-    a fraction of a byte, a negative number, and one beyond 64 bits.
+    KB, MB, GB and TB are powers of 1000; KiB, MiB, GiB and TiB are powers of 1024. Raises ValueError for
+    anything else, a fraction of a byte, a negative number, and one beyond 64 bits.
     """
     if size := _SIZE.fullmatch(text):
         power = "kmgt".index(size[3].lower()) + 1

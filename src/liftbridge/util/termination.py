@@ -1,13 +1,14 @@
-"""Lets SIGTERM end a program as Ctrl-C does.
+"""Makes SIGTERM stop a program the way Ctrl-C does.
 
-Service managers and containers end programs with SIGTERM. By default it ends a Python process at once, so a
-member of a consumer group neither stores its positions nor leaves the group. Event loops handle Ctrl-C well:
-they cancel the tasks, and `async with` blocks clean up. So SIGTERM calls whatever handles SIGINT then.
+Service managers and containers stop programs with SIGTERM. By default it kills a Python process immediately,
+so a member of a consumer group neither stores its positions nor leaves the group. Event loops handle Ctrl-C
+well: they cancel the tasks, and `async with` blocks clean up. SIGTERM therefore calls the current SIGINT
+handler.
 
 Invariants:
 - Only the first signal counts. `timeout` of coreutils sends it to the process and to its group, and the
-  second one would interrupt the cleanup. SIGINT still does.
-- A program that ignores SIGINT, as the background commands of a shell script do, goes on ignoring it.
+  second one would interrupt the cleanup. SIGINT can still interrupt it.
+- A program that ignores SIGINT, as the background commands of a shell script do, continues to ignore it.
 
 Tests: tests/client/test_client_termination.py, tests/cli/test_cli_group_reading.py.
 """
@@ -29,13 +30,13 @@ def interrupt_on_sigterm() -> None:
 
 
 def interrupt_on(*signals: int) -> None:
-    """Let signals do what Ctrl-C does. Those that are ignored stay so."""
+    """Make the given signals act like Ctrl-C. Signals that are ignored stay ignored."""
     if signal.getsignal(signal.SIGINT) in (signal.SIG_IGN, signal.SIG_DFL):
         if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
             if not hasattr(signal, "pthread_sigmask"):  # Windows, where no other program sends these signals
                 return
-            # An event loop handles interrupts only if SIGINT has its usual handler. Blocked, the signal
-            # itself does not arrive.
+            # An event loop handles interrupts only if SIGINT has its usual handler. Block the signal, so that
+            # it is still effectively ignored.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in signals:
@@ -44,12 +45,12 @@ def interrupt_on(*signals: int) -> None:
 
 
 def received() -> int | None:
-    """Return the signal that has ended the program this way, None if there was none."""
+    """Return the number of the signal that interrupted the program, or None."""
     return _received[0] if _received else None
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
-    signal.signal(number, signal.SIG_IGN)  # also while Python ends, when it has no handlers any more
+    signal.signal(number, signal.SIG_IGN)  # also applies at exit, when Python has removed its handlers
     if _received:
         return
     _received.append(number)

@@ -1,18 +1,14 @@
-"""Text that people have written: in files, and in environment variables.
+"""Decodes and checks text that people have written in files and environment variables.
 
 Editors, Windows and spreadsheets add byte order marks, other line ends and other encodings. People copy curly
 quotes and characters that cannot be seen, and `docker run --env-file` keeps the quotes around a value.
-Whatever reads such text uses this module, so that a file means the same however it was saved, or is refused
-with the line and the cause.
+All code that reads such text uses this module, so that a file means the same however it was saved, or is
+refused with the line and the cause.
 
-- `decode` returns the text of a file. What a byte order mark announces is converted. Other encodings cannot
-  be told apart for sure, so they are an error.
-- `unwrapped` removes what surrounds a value by mistake.
-- `path_in` returns the path in a value, with the home directory for `~`.
-- `has_unseen` finds characters within a value that nobody sees.
-- `suspicion` is for values that have to stay as they are, such as passwords: it says what looks wrong.
+Encodings that a byte order mark announces are converted. Other encodings cannot be identified reliably, so
+they are an error. Values that must not be altered, such as passwords, are only checked by `suspicion`.
 
-Invariant: no suspicion shows the value.
+Invariant: the result of `suspicion` never contains the value.
 """
 
 from __future__ import annotations
@@ -23,7 +19,7 @@ import re
 import unicodedata
 from pathlib import Path
 
-# The longer marks first: that of UTF-32 begins with that of UTF-16.
+# Longer marks come first, because the UTF-32 mark begins with the UTF-16 mark.
 BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -45,11 +41,11 @@ _ONLY_VARIABLE = re.compile(r"\$[A-Za-z_]\w*|%[A-Za-z_]\w*%")
 
 
 class TextError(ValueError):
-    """Bytes are not the text that was expected. The message has the line and the cause, but not the file."""
+    """The bytes are not valid text. The message names the line and the cause, but not the file."""
 
 
 def composition_hint(text: str) -> str:
-    """Return why a name in a text may look like an existing one and differ from it, or ""."""
+    """Return a hint if `text` is not in Unicode NFC form, and so may only look like a known name."""
     if unicodedata.is_normalized("NFC", text):
         return ""
     return (
@@ -65,7 +61,7 @@ def decode(data: bytes, *, comment: str = "", secret: bool = False) -> str:
             not UTF-8 become surrogates, so that `errors="surrogateescape"` writes them back.
         secret: whether errors must not show the text.
 
-    Raises TextError if the encoding is unknown, or this is no text.
+    Raises TextError if the encoding is unknown, or the data is binary.
     """
     encoding, content = _encoding_of(data)
     try:
@@ -86,7 +82,7 @@ def _encoding_of(data: bytes) -> tuple[str, bytes]:
     for mark, encoding in BYTE_ORDER_MARKS:
         if data.startswith(mark):
             return encoding, data[len(mark) :]
-    # A text has no NUL characters, so they are halves of characters.
+    # Text contains no NUL characters, so zero bytes at the start indicate UTF-16.
     zeros = [byte == 0 for byte in data[:4]]
     if zeros == [False, True, False, True]:
         return "utf-16-le", data
@@ -118,7 +114,7 @@ def guess(line: bytes) -> tuple[str, str]:
 
 
 def _likely_encoding(line: bytes) -> str:
-    """The encoding that a line probably has, by how its letters follow each other."""
+    """Guess the encoding of a line from the pattern of its non-ASCII bytes."""
     if _share(line, "shift_jis", "\u3040", "\u30ff") > 0.2:
         return "shift_jis"
     runs = _NOT_ASCII.findall(line)
@@ -132,7 +128,7 @@ def _likely_encoding(line: bytes) -> str:
 
 
 def _share(line: bytes, encoding: str, first: str, last: str) -> float:
-    """How many of the characters that are not ASCII lie within bounds, if the line had this encoding."""
+    """Return the fraction of non-ASCII characters that lie in [`first`, `last`] under this encoding."""
     try:
         foreign = [character for character in line.decode(encoding) if not character.isascii()]
     except UnicodeDecodeError:
@@ -144,7 +140,7 @@ def _share(line: bytes, encoding: str, first: str, last: str) -> float:
 
 
 def unwrapped(value: str) -> str:
-    """Return a value without the blanks, unseen characters and quotes around it."""
+    """Strip surrounding whitespace, invisible characters and quotes from a value."""
     value = _trimmed(value)
     if len(value) > 1 and _is_quoted(value):
         return _trimmed(value[1:-1])
@@ -154,8 +150,8 @@ def unwrapped(value: str) -> str:
 def path_in(value: str) -> Path:
     """Return the path that a value names. Raises ValueError for the home of an unknown user.
 
-    A file that has exactly this name comes first, because released versions took `~` and quotes for a part of
-    the name. A name with accents may be spelt in either form of Unicode.
+    A file that has exactly this name takes precedence, because released versions treated `~` and quotes as
+    part of the name. Accented names match in both Unicode normalization forms.
     """
     clean = unwrapped(value)
     exact = Path(value.strip())
@@ -180,7 +176,7 @@ def _trimmed(value: str) -> str:
 
 
 def _is_quoted(value: str) -> bool:
-    """Whether quotes surround a value, and there are none within."""
+    """Return whether a value is enclosed in quotes and contains no others."""
     opening, closing = value[0], value[-1]
     if opening not in _OPENING or closing not in _CLOSING or (opening in "\"'`" and opening != closing):
         return False
@@ -188,21 +184,19 @@ def _is_quoted(value: str) -> bool:
 
 
 def has_unseen(value: str) -> bool:
-    """Whether a value has control characters or others that cannot be seen. The joiners of some scripts are
-    letters there."""
+    """Return whether a value has control or invisible characters, other than zero-width joiners."""
     return any(
         ord(each) < 32 or each == "\x7f" or _UNSEEN.match(each) for each in value if each not in _JOINERS
     )
 
 
 def is_variable(value: str) -> bool:
-    """Whether a value has the name of a variable where its value should be, such as `${DATA}`."""
+    """Return whether a value contains an unexpanded variable reference, such as `${DATA}`."""
     return _VARIABLE.search(value) is not None or _ONLY_VARIABLE.fullmatch(value) is not None
 
 
 def suspicion(value: str) -> str:
-    """Say why a value is probably not what somebody meant, in words that follow its name. Empty if it looks
-    right."""
+    """Return why a value looks like a mistake, as a phrase that follows the setting's name, or ""."""
     if is_variable(value):
         return "has the name of a variable, which is taken as it is and not replaced by the variable's value"
     if len(value) > 1 and _is_quoted(value):

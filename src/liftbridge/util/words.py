@@ -1,4 +1,4 @@
-"""Names of the server's own streams and headers. Importing them takes no time.
+"""Names of the server's own streams, cursors and headers, in a module that is cheap to import.
 
 Tests: tests/core/metadata/test_metadata_validation.py.
 """
@@ -11,15 +11,15 @@ RESERVED_NAMES = frozenset({ACTIVITY_STREAM, CURSORS_STREAM})
 
 # The dead letters of the queues of a stream are in the stream with this suffix.
 DEAD_LETTER_SUFFIX = ".dead"
-# What the headers begin with that a dead letter has in addition to those of its job.
+# The prefix of the headers that a dead letter has in addition to those of its job.
 DEAD_LETTER_HEADER = "Liftbridge-Dead-"
 
 # The Python and Go clients store the positions of consumer groups under ids with this prefix.
 GROUP_CURSORS = "__group:"
-# The position of a group that begins with the oldest message, whatever its members ask for. -1 would mean
-# that it has none.
+# The stored position of a group that starts at the oldest message, whatever its members request. -1 would
+# mean that it has no position.
 FROM_OLDEST = -2
-# The cursors with this prefix count the partitions in which a group has begun.
+# The cursors with this prefix count the partitions that a group has started to consume.
 BEGUN_CURSORS = "__group-begun:"
 
 # The headers that the server adds to each message that it sends. The message has both as fields, too.
