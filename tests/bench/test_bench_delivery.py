@@ -134,4 +134,4 @@ async def test_subscription_without_start_is_detected(autojump_clock):
 
     with pytest.raises(BenchError, match="not live within"):
         await delivery._until_live([Silent()])
-    assert trio.current_time() >= delivery.LIVE_SECONDS
+    assert trio.current_time() >= delivery.SUBSCRIBE_TIMEOUT

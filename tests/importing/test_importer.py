@@ -244,7 +244,7 @@ def test_running_original_prevents_the_import(tmp_path):
 def test_target_directory_must_be_separate_and_empty(tmp_path):
     old = write_directory(tmp_path / "old", [creation(stream("a"))])
     for target in (old, old / "new", tmp_path):
-        assert "are not apart" in bring(old, to=target, status=1).err
+        assert "overlap" in bring(old, to=target, status=1).err
     (tmp_path / "used").mkdir()
     (tmp_path / "used" / "file").touch()
     assert "is not empty" in bring(old, to=tmp_path / "used", status=1).err

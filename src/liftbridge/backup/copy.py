@@ -1,6 +1,6 @@
 """Copies a stream: an export whose blocks go straight into a restore, in the same cluster or another one.
 
-Invariant: a copy that would lack something fails, and is deleted again.
+Invariant: a copy that would be incomplete fails and is deleted.
 
 Tests: tests/cli/test_cli_stream_copy.py.
 """
@@ -38,7 +38,7 @@ async def copy_stream(
         if fault := export.fault(deletions=True):
             raise fault
         if block.HasField("end"):
-            del block.end.gaps[:]  # the export has reported those that are no fault
+            del block.end.gaps[:]  # the export has already reported the harmless gaps
         await sending.send(block)
 
     export = Export(source, [name], pass_on, reporter, choices.what)
@@ -54,7 +54,7 @@ async def _check_names(source: lc.Client, name: str, target: lc.Client, copy: st
         raise BackupError(f"stream {name!r} belongs to the servers, and cannot be copied", Failure.USAGE)
     original = await source.stream(name)
     existing = (await target.metadata([copy])).streams.get(copy)
-    # A restore replaces what an interrupted one has left. That must not be the stream that is copied.
+    # A restore replaces a stream left by an interrupted restore, but must never replace the source.
     if existing and (
         not is_unfinished(existing) or existing.creation_timestamp == original.creation_timestamp
     ):

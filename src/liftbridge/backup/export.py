@@ -3,8 +3,8 @@
 An export is consistent: it reads the state of all streams first, then the ends of all partitions, and then
 the messages up to there. So no consumer's state refers to a message or a dead letter that is missing.
 
-Streams may be deleted, and servers may fail, during an export. That costs it only what cannot be read any
-more. It reports each gap, and records it in the last block.
+Streams may be deleted, and servers may fail, during an export. The export then omits only what can no longer
+be read. It reports each gap, and records it in the last block.
 
 Invariant: an export changes nothing in the cluster. Only servers of older versions resume a paused partition
 that is read.
@@ -31,25 +31,25 @@ from liftbridge.proto import backup_pb2
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 BLOCK_BYTES = 1 << 20
-# After so long without a message, the export checks that the stream was not replaced by another one.
+# After this long without a message, the export checks that the stream was not replaced by another one.
 IDLE_TIMEOUT = 5.0
-# How long the export polls for the answer of a leader that has just been elected.
+# How long the export polls for the response of a leader that has just been elected.
 ELECTION_TIMEOUT = 5.0
 POLL_INTERVAL = 0.1
 
 Advance = Callable[[int], None]
-"""Reports that so many further offsets are done."""
+"""A callback that advances the progress display by a number of offsets."""
 
 
 class Export:
-    """Turns some streams and their dead-letter streams into blocks, and passes each to `write`.
+    """An export of some streams and their dead-letter streams, which passes each block to `write`.
 
-    Notes call the result `what`.
+    `what` is the word for the result in messages to the user, such as "backup" or "copy".
 
     Attributes:
         messages: the number of messages that were written.
         gaps: the messages that could not be read, by stream.
-        lost_positions: the same for the state of consumers.
+        lost_positions: the consumer state that could not be read, by stream.
     """
 
     def __init__(
@@ -65,17 +65,17 @@ class Export:
         self.lost_positions: dict[str, backup_pb2.Gap] = {}
         self._client = client
         self._names = list(names)
-        self._added: set[str] = set()  # dead-letter streams that nobody has named
+        self._added: set[str] = set()  # dead-letter streams that were included automatically
         self._write = write
         self._reporter = reporter
         self._what = what
-        self._is_older = False
+        self._servers_are_older = False
         self._created: dict[str, int] = {}
-        """When each stream was created: another one may get its name."""
+        """The creation time of each stream, which distinguishes it from a later stream of the same name."""
 
     @property
     def saved(self) -> list[str]:
-        """The streams that the backup has completely."""
+        """The streams that were exported completely."""
         return [name for name in self._names if name not in self.gaps and name not in self.lost_positions]
 
     @property
@@ -83,8 +83,7 @@ class Export:
         return [*self.gaps.values(), *self.lost_positions.values()]
 
     def fault(self, *, deletions: bool) -> BackupError | None:
-        """The error for what is missing, None if nothing is. `deletions` says whether a stream that was
-        deleted should be there."""
+        """Return an error that describes the gaps, or None. `deletions` makes a deleted stream an error."""
         faults = [
             gap
             for gap in self._all_gaps
@@ -100,12 +99,12 @@ class Export:
         )
 
     async def run(self) -> None:
-        """Write everything."""
+        """Write all blocks of the export."""
         status = await self._client.cluster.status()
         header = backup_pb2.Header(created=time.time_ns(), cluster_id=status.cluster_id, streams=self._names)
         await self._write(backup_pb2.Block(header=header))
         known = await self._client.metadata()
-        for name in self._names:  # which grows
+        for name in self._names:  # dead-letter streams are appended during the loop
             with self._noting_deletion(name):
                 info = await self._same_stream(name, None if name in self._added else known)
                 await self._write_stream(info, known)
@@ -121,7 +120,7 @@ class Export:
 
     @contextmanager
     def _noting_deletion(self, name: str) -> Iterator[None]:
-        """Go on with the other streams if this one does not exist any more."""
+        """Record a gap, instead of failing, if the block finds that the stream has been deleted."""
         try:
             yield
         except lc.NotFoundError:
@@ -130,7 +129,7 @@ class Export:
             self._reporter.note(gap_text(self.gaps[name], self._what))
 
     def _note_unreadable(self, name: str, number: int, error: object) -> None:
-        # A login that was set up for one stream may lack the right for its dead letters.
+        # A login that was set up for one stream may lack permission to read its dead letters.
         reason, denied = str(error), name in self._added and isinstance(error, lc.PermissionDeniedError)
         gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason, denied=denied))
         gap.partitions.append(number)
@@ -141,10 +140,9 @@ class Export:
         )
 
     async def _same_stream(self, name: str, known: lc.Metadata | None = None) -> lc.StreamInfo:
-        """The stream of that name, if it is still the one that the backup has begun with.
+        """Return the named stream. Raises NotFoundError if it was deleted or replaced during the export.
 
-        `known` is what a server has told of all streams just now; None asks for this one. Raises
-        NotFoundError.
+        `known` is freshly fetched metadata of all streams. Without it, the server is queried.
         """
         found = await self._client.stream(name) if known is None else known.streams.get(name)
         if found is None or found.creation_timestamp != self._created.setdefault(
@@ -159,8 +157,8 @@ class Export:
         if is_unfinished(info):
             self._reporter.note(f"stream {name} is what an interrupted restore has left, and lacks messages")
         exported = await export_stream(self._client, name)
-        if not exported.description.has_all_state and not self._is_older:
-            self._is_older = True
+        if not exported.description.has_all_state and not self._servers_are_older:
+            self._servers_are_older = True
             self._reporter.note(
                 f"the servers run an older version, which cannot export work queues, so the {self._what} has "
                 "none; if you use queues, upgrade the servers and run this again"
@@ -191,7 +189,7 @@ class Export:
                 if paused := [number for number, info in found.items() if info.paused]:
                     await self._open_paused(name, paused)
                 partitions[name] = sorted(found)
-        contents, known = await self._answers_of_leaders(partitions)
+        contents, known = await self._query_leaders(partitions)
         readable = {}
         for name, numbers in partitions.items():
             with self._noting_deletion(name):
@@ -205,11 +203,13 @@ class Export:
                     self._note_unreadable(name, number, problem or "its leader does not answer")
         return readable
 
-    async def _answers_of_leaders(
+    async def _query_leaders(
         self, partitions: Mapping[str, Sequence[int]]
     ) -> tuple[dict[tuple[str, int], lc.PartitionContents], lc.Metadata]:
-        """Ask the leaders of partitions what they have, and then which streams there still are. A leader that
-        has just been elected, as in a new stream, may need a moment."""
+        """Query the partition leaders for their offsets, and then fetch the current metadata.
+
+        Retries for a while, because a newly elected leader, as in a new stream, may not be ready yet.
+        """
         found: dict[tuple[str, int], lc.PartitionContents] = {}
         silent = list(partitions)
         until = trio.current_time() + ELECTION_TIMEOUT
@@ -228,7 +228,7 @@ class Export:
             await trio.sleep(POLL_INTERVAL)
 
     async def _open_paused(self, name: str, numbers: Sequence[int]) -> None:
-        """Have the logs of paused partitions opened once, so that their leaders know their bounds."""
+        """Subscribe once to paused partitions, so that their leaders open the logs and know the offsets."""
         for number in numbers:
             try:
                 async with self._client.subscribe(name, number, resume=True, keep_paused=True):
@@ -238,7 +238,7 @@ class Export:
             except lc.LiftbridgeError:
                 continue  # the bounds stay unknown, and `_contents` reports the partition's problem
         partitions = (await self._same_stream(name)).partitions
-        if self._is_older and not all(partitions[number].paused for number in numbers):
+        if self._servers_are_older and not all(partitions[number].paused for number in numbers):
             self._reporter.note(
                 f"stream {name} was paused, and these servers resume it for the {self._what}; "
                 f"`liftbridge stream pause {name}` pauses it again"
@@ -251,7 +251,7 @@ class Export:
         pending, size, left = list[bytes](), 0, found.high_watermark + 1 - found.first_offset
 
         async def write() -> None:
-            # Each block is a new object, because a refilled one would keep all that it ever had.
+            # Each block is a new object, because a reused protobuf message never frees its old content.
             block = backup_pb2.Block()
             block.messages.stream, block.messages.partition = name, number
             block.messages.messages.extend(pending)
@@ -278,7 +278,7 @@ class Export:
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:
-            # Without any server, there is nothing to go on with. A deletion closes the log first.
+            # This raises if no server is reachable, or if the error came from deleting the stream.
             await self._same_stream(name)
             self._note_unreadable(name, number, error)
         if pending:
@@ -290,7 +290,7 @@ class Export:
     async def _messages(
         self, name: str, number: int, found: lc.PartitionContents
     ) -> AsyncGenerator[Sequence[bytes], None]:
-        """The messages of a partition. Raises NotFoundError when the stream is not there any more."""
+        """Yield the messages of a partition in batches. Raises NotFoundError if the stream is deleted."""
         await self._same_stream(name)
         async with self._client.subscribe(
             name, number, start=found.first_offset, stop=found.high_watermark, resume=True, keep_paused=True
@@ -309,12 +309,12 @@ class Export:
 
 
 def _is_silent(partition: lc.PartitionContents | None) -> bool:
-    """Whether the leader has not answered, and no problem tells why."""
+    """Return whether a partition's leader has not responded, and no known problem explains why."""
     return partition is None or (partition.next_offset < 0 and not partition.problem)
 
 
 def is_unfinished(stream: lc.StreamInfo) -> bool:
-    """Whether a restore has created the stream, and has not ended. `broker/api/restoring.py` explains it."""
+    """Return whether a stream was created by a restore that has not finished."""
     times = (each.readonly_changes for each in stream.partitions.values() if each.readonly)
     untouched = [each for each in times if each.first == each.latest == stream.creation_timestamp]
     return len(untouched) == len(stream.partitions) > 0

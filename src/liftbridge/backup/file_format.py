@@ -14,8 +14,8 @@ A block, little-endian:
 The last block is an `End`, and "LBBACKED" follows it. So a file that was cut off is recognised, from its
 last bytes or when it is read. Memory is limited by the largest message.
 
-docs/operations/backup.md has the same for other programs. Objects in object storage differ only in their
-magic.
+docs/operations/backup.md documents the format for other programs. Objects in object storage differ only in
+their magic.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from liftbridge.proto import backup_pb2
 MAGIC = b"LBBACKUP"
 END_MAGIC = b"LBBACKED"
 VERSION = 1
-# A block has one message at least, which may be as long as NATS allows.
+# A block holds at least one message, which may be as long as NATS allows.
 MAX_BLOCK_BYTES = 128 << 20
-SMALL_BYTES = 256  # less is not compressed
-# How files begin that were compressed afterwards, and what unpacks them.
-_PACKED = {
+MIN_COMPRESSED_BYTES = 256  # smaller blocks are not compressed
+# The magic numbers of compression tools, and the command that decompresses each format.
+_DECOMPRESS_COMMANDS = {
     b"\x1f\x8b": "gzip -dc",
     b"\x28\xb5\x2f\xfd": "zstd -dc",
     b"\xfd7zXZ": "xz -dc",
@@ -52,14 +52,14 @@ _NONE, _ZSTD = 0, 1
 
 
 class BackupFileError(BackupError):
-    """A file is no backup, damaged or incomplete. The text says which, and what to do."""
+    """A file is not a backup, or is damaged or incomplete. The message names the cause and the remedy."""
 
 
 class Writable(Protocol):
-    """What a backup can be written to."""
+    """A binary destination for a backup, such as a file or a pipe."""
 
     def write(self, data: bytes, /) -> object:
-        """Write all of it."""
+        """Write all of `data`."""
 
 
 class BackupWriter:
@@ -71,7 +71,7 @@ class BackupWriter:
     def write(self, block: backup_pb2.Block) -> None:
         """Append a block. Raises OSError."""
         content, codec = block.SerializeToString(deterministic=True), _NONE
-        if len(content) > SMALL_BYTES:
+        if len(content) > MIN_COMPRESSED_BYTES:
             packed = self._compressor.compress(content)
             if len(packed) < len(content):
                 content, codec = packed, _ZSTD
@@ -85,7 +85,7 @@ class BackupWriter:
 
 
 def check_complete(file: BinaryIO, name: str) -> None:
-    """Check the end of a file that can be searched, and go to its beginning. Raises BackupFileError."""
+    """Check that a seekable file is a complete backup, and rewind it. Raises BackupFileError."""
     size = file.seek(0, os.SEEK_END)
     file.seek(max(0, size - len(END_MAGIC)))
     complete = file.read() == END_MAGIC
@@ -99,7 +99,7 @@ def check_complete(file: BinaryIO, name: str) -> None:
 
 
 def read_blocks(file: BinaryIO, name: str, magic: bytes = MAGIC) -> Iterator[backup_pb2.Block]:
-    """The blocks of a backup. Raises BackupFileError and OSError."""
+    """Yield the blocks of a backup. Raises BackupFileError and OSError."""
     head = _read(file, len(MAGIC) + _VERSION.size)
     if not magic.startswith(head[: len(MAGIC)]) or not head:
         raise _no_backup(name, head)
@@ -134,7 +134,7 @@ def read_blocks(file: BinaryIO, name: str, magic: bytes = MAGIC) -> Iterator[bac
 
 
 def gap_text(gap: backup_pb2.Gap, what: str = "backup") -> str:
-    """What is missing in a backup or a copy, and why."""
+    """Describe what is missing from a backup or a copy, and why."""
     if gap.positions:
         return f"the {what} lacks positions of consumers and groups in stream {gap.stream!r}: {gap.reason}"
     if gap.denied:
@@ -143,21 +143,23 @@ def gap_text(gap: backup_pb2.Gap, what: str = "backup") -> str:
             "allow this login Subscribe on that stream"
         )
     if not gap.partitions:
-        return f"the {what} has stream {gap.stream!r} not or in part: {gap.reason}"
+        return f"the {what} lacks all or part of stream {gap.stream!r}: {gap.reason}"
     numbers = ", ".join(map(str, gap.partitions))
     word = "partition" if len(gap.partitions) == 1 else "partitions"
     return f"the {what} lacks messages of {word} {numbers} of stream {gap.stream!r}: {gap.reason}"
 
 
 def _no_backup(name: str, head: bytes) -> BackupFileError:
-    unpack = next((command for begin, command in _PACKED.items() if head.startswith(begin)), None)
+    unpack = next(
+        (command for begin, command in _DECOMPRESS_COMMANDS.items() if head.startswith(begin)), None
+    )
     if unpack is None:
         return BackupFileError(f"{name} is no backup of liftbridge")
     return BackupFileError(f"{name} is compressed: unpack it with `{unpack} FILE | liftbridge restore -`")
 
 
 def _read(file: BinaryIO, size: int) -> bytes:
-    """Read as many bytes as there are, also from a pipe."""
+    """Read `size` bytes, or fewer at the end of the input, even if a pipe delivers them in parts."""
     parts = []
     while size and (part := file.read(size)):
         parts.append(part)
@@ -166,7 +168,7 @@ def _read(file: BinaryIO, size: int) -> bytes:
 
 
 def _decode(content: bytes, checksum: int, codec: int) -> backup_pb2.Block | None:
-    """A block, None if it is damaged."""
+    """Decode a block. Return None if it is damaged."""
     if zlib.crc32(content, zlib.crc32(bytes([codec]))) != checksum or codec not in (_NONE, _ZSTD):
         return None
     try:

@@ -1,10 +1,11 @@
-"""Plans a restore from the first blocks of a backup: which streams it creates, and with what.
+"""Plans a restore from the first blocks of a backup: which streams to create, with which settings and state.
 
 Every check that needs no message runs here, and everything that cannot be carried over is reported here. So a
 restore refuses or warns before it changes anything, and a dry run has the same checks as a real one.
 
-A copy under another name records another subject too. Otherwise it would get the messages of its original,
-and refuse them while it is read-only, which publishers would notice.
+A stream that is restored under another name also gets another subject. Otherwise it would receive the
+messages of the original stream and, being read-only during the restore, send negative acks to their
+publishers.
 
 Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_backup_state.py.
 """
@@ -43,15 +44,15 @@ NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
 
 @dataclass(frozen=True)
 class Choices:
-    """What the user has chosen for a restore.
+    """The options that the user has chosen for a restore.
 
     Attributes:
-        streams: those to restore, with their dead letters. Empty for all.
-        name, subjects: replace those of the one stream that is restored.
-        settings: replace those of the backup.
+        streams: the streams to restore, with their dead letters. Empty for all.
+        name, subjects: a new name and new subjects, if a single stream is restored.
+        settings: override the settings in the backup.
         until: restore no message that is newer than this time, in ns since the epoch.
         consumers: whether the state of consumers is restored.
-        what: what notes call the operation.
+        what: the word for the operation in messages to the user.
     """
 
     streams: Sequence[str] = ()
@@ -65,12 +66,11 @@ class Choices:
 
 @dataclass
 class PlannedStream:
-    """A stream to create.
+    """A stream that the restore will create.
 
     Attributes:
-        source: what the backup has of it. Items that are not restored are removed.
-        name, subjects, overrides: of the new stream.
-        parent: the stream whose dead letters it has.
+        source: its description and state in the backup. Items that are not restored are removed.
+        parent: for a dead-letter stream, the stream whose dead letters it holds.
         definition: the request that creates it.
         existing: the same dead-letter stream is in the target already, and is kept.
     """
@@ -85,18 +85,18 @@ class PlannedStream:
 
     @property
     def letters_end(self) -> int:
-        """The restored queues refer to letters of this stream below this offset."""
+        """The offset below which the restored queues refer to dead letters in this stream."""
         items = () if self.parent is None else self.parent.source.items
         return max((each.queue.letters_end for each in items), default=0)
 
 
 class Plan:
-    """The plan of one restore. Methods raise BackupError and LiftbridgeError.
+    """The plan of one restore. Its methods raise BackupError and LiftbridgeError.
 
     Attributes:
         streams: by their names in the backup. A dead-letter stream comes after its parent.
-        max_request_bytes: the limit of the target.
-        stores_state: whether the target has `RestoreState`.
+        max_request_bytes: the target cluster's request size limit.
+        stores_state: whether the target cluster supports the `RestoreState` RPC.
     """
 
     def __init__(self, choices: Choices, reporter: Reporter) -> None:
@@ -108,7 +108,7 @@ class Plan:
 
     @property
     def state_time(self) -> int | None:
-        """The restored consumers have everything that they had confirmed by this time. None if unknown."""
+        """The time up to which the restored consumer state is complete, or None if unknown."""
         times = [each.source.description.state_time for each in self.streams.values()]
         return (min(times, default=0) or None) if self.choices.consumers else None
 
@@ -165,7 +165,7 @@ class Plan:
                 self.streams[name] = PlannedStream(source, new, subjects, inherited(choices.settings), of)
 
     def _define(self, planned: PlannedStream) -> None:
-        """Make the definition for a target whose defaults are unknown, and check it."""
+        """Build and validate the stream's creation request, without knowing the target cluster's defaults."""
         source = planned.source
         if not self.choices.consumers:
             source.items = [
@@ -196,7 +196,7 @@ class Plan:
         return BackupError(reason)
 
     def _report_omissions(self) -> None:
-        """Report what the backup lacks because of the version that has made it."""
+        """Report what the restore omits because an older or newer version made the backup."""
         sources = [each.source for each in self.streams.values()]
         if self.choices.what == "restore" and not all(each.description.has_all_state for each in sources):
             lacking = "the state of work queues, so their workers will get finished jobs again"
@@ -218,7 +218,7 @@ class Plan:
             found = existing.get(planned.name)
             if found is None or is_unfinished(found):
                 continue
-            # Deleting a stream leaves its dead letters. Their subject tells whether they are the same ones.
+            # Deleting a stream leaves its dead letters. The subject shows whether they belong to this stream.
             same = found.subject.partition(".")[2] == planned.subjects[0].partition(".")[2]
             if planned.parent is None or not same or not await self._has_letters(client, planned):
                 text = f"there is a stream {planned.name!r}; delete it first, or "
@@ -240,7 +240,7 @@ class Plan:
         return found is not None and found.next_offset >= planned.letters_end
 
     async def check_target(self, client: lc.Client) -> None:
-        """Have the target check each stream, and complete its settings."""
+        """Ask the target cluster to validate each stream and to complete its settings."""
         for planned in self.streams.values():
             try:
                 refusal = await self._ask_target(client, planned)
@@ -261,7 +261,7 @@ class Plan:
             self._report_changes(planned)
 
     async def _ask_target(self, client: lc.Client, planned: PlannedStream) -> str:
-        """Returns why the target cannot take queues, or nothing."""
+        """Validate one stream with the target. Return why it cannot restore work queues, or ""."""
         description = backup_pb2.Stream()
         description.CopyFrom(planned.source.description)
         definition = definition_of(description)
@@ -297,7 +297,7 @@ class Plan:
 
 
 def _has_letters_of(dead: ExportedStream | None, parent: ExportedStream | None) -> bool:
-    """Whether a stream with the name of a dead-letter stream is one. Users may have created it themselves."""
+    """Return whether `dead` really is the dead-letter stream of `parent`, not a user's own stream."""
     if dead is None or parent is None or dead is parent:
         return False
     description = dead.description
@@ -305,6 +305,7 @@ def _has_letters_of(dead: ExportedStream | None, parent: ExportedStream | None) 
 
 
 def _client_arguments(settings: StreamSettings) -> dict[str, object]:
+    """Convert settings to the keyword arguments of the client's API, in which durations are timedeltas."""
     return {
         FIELDS[name].name: timedelta(milliseconds=value) if FIELDS[name].kind == "duration" else value
         for name, value in settings.given().items()

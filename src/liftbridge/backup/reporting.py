@@ -12,7 +12,7 @@ from typing import Protocol
 
 
 class Failure(enum.Enum):
-    """The classes of errors. The command line has an exit status of the same name for each."""
+    """The kind of a backup error. The command line has an exit status of the same name for each."""
 
     FAILED = enum.auto()
     USAGE = enum.auto()
@@ -31,10 +31,10 @@ class BackupError(Exception):
 
 
 class Reporter(Protocol):
-    """Receives what a user should know while the work goes on."""
+    """The receiver of notes and progress updates for the user during a backup or restore."""
 
     def note(self, text: str) -> None:
         """Report something that is not an error, such as a part that cannot be carried over."""
 
     def progress(self, total: int, label: str) -> AbstractContextManager[Callable[[int], None]]:
-        """Begin a step of `total` messages. The block calls the result with the number of further ones."""
+        """Begin a step of `total` messages. The context manager yields a function that advances the count."""

@@ -1,8 +1,9 @@
-"""Imports the blocks of a backup into a running cluster, as its `Plan` says.
+"""Imports the blocks of a backup into a running cluster, following the plan of `plan.py`.
 
 Messages keep their offsets, timestamps, keys and headers, so the state of consumers still fits. Each stream
-is read-only, and refuses workers, until it has all its messages and its state and was read again. If the
-restore fails, the streams that it has created are deleted. If it is killed, the next restore replaces them.
+is read-only, and refuses workers, until it has all its messages and its state, and has been read back for
+verification. If the restore fails, the streams that it has created are deleted. If it is killed, the next
+restore replaces them.
 
 Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_restore.py, tests/cli/test_cli_backup_state.py.
 """
@@ -23,7 +24,7 @@ from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.plan import Choices, NextBlock, Plan, PlannedStream
 from liftbridge.backup.reporting import BackupError, Reporter
-from liftbridge.backup.selection import Selection
+from liftbridge.backup.selection import MessageSelection
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form
 from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_batches, limited
@@ -43,11 +44,7 @@ _REQUEST_OVERHEAD, _MESSAGE_OVERHEAD = 320, 6
 
 @dataclass
 class RestoredPartition:
-    """The messages that a partition gets.
-
-    Attributes:
-        next_offset: where it continues. None until its end was read.
-    """
+    """The count and checksum of a partition's restored messages, and its next offset once known."""
 
     messages: int = 0
     checksum: int = 0
@@ -59,13 +56,13 @@ class RestoredStream:
     """A stream that is being restored.
 
     Attributes:
-        restore_id: tells it from the stream of another restore that has replaced it.
-        created: its creation in ns since the epoch, for the same purpose. 0 while it does not exist.
-        imported: the state that it has got.
+        restore_id: distinguishes it from a stream that another restore has put in its place.
+        created: its creation time in ns since the epoch, for the same purpose. 0 while it does not exist.
+        imported: the state that has been imported so far.
     """
 
     plan: PlannedStream
-    selection: Selection
+    selection: MessageSelection
     restore_id: bytes = field(default_factory=lambda: secrets.token_bytes(16))
     created: int = 0
     partitions: defaultdict[int, RestoredPartition] = field(
@@ -79,10 +76,9 @@ class RestoredStream:
 
 
 class DryRun:
-    """Reads a backup as a restore does, with all its checks, and changes nothing.
+    """A restore that reads the backup and runs all checks, but changes nothing.
 
-    Attributes:
-        streams: by their names in the backup.
+    `streams` is keyed by the names in the backup.
     """
 
     def __init__(self, choices: Choices, reporter: Reporter) -> None:
@@ -95,9 +91,9 @@ class DryRun:
         return sum(each.messages for stream in self.streams.values() for each in stream.partitions.values())
 
     async def read_messages(self, block: backup_pb2.Block, next_block: NextBlock) -> None:
-        """Handle the blocks from the one that `Plan.read` has returned. Raises BackupError."""
+        """Process the rest of the backup, from the block that the planning returned. Raises BackupError."""
         for name, planned in self.plan.streams.items():
-            selection = Selection(self.plan.choices.until, planned.letters_end)
+            selection = MessageSelection(self.plan.choices.until, planned.letters_end)
             self.streams[name] = RestoredStream(planned, selection)
         await self._begin()
         while not block.HasField("end"):
@@ -140,20 +136,20 @@ class DryRun:
             yield messages[begin:]
 
     async def _begin(self) -> None:
-        """The streams are known, and their messages follow."""
+        """Prepare the streams before their messages arrive. A dry run does nothing."""
 
     async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
-        """Store messages."""
+        """Store one request's worth of messages. A dry run does nothing."""
 
     async def _end_partition(self, stream: RestoredStream, number: int, next_offset: int) -> None:
         stream.partitions[number].next_offset = next_offset
 
     async def _handle_gap(self, gap: backup_pb2.Gap) -> None:
-        """The backup lacks something of a stream."""
+        """Adjust a stream of which the backup is incomplete. A dry run does nothing."""
 
 
 class Restore(DryRun):
-    """Restores the streams of a backup. `timeout` is that of the user's calls."""
+    """A restore of a backup's streams into a cluster. `timeout` is the user's timeout for each call."""
 
     def __init__(
         self, choices: Choices, reporter: Reporter, client: lc.Client, timeout: float | None
@@ -248,15 +244,16 @@ class Restore(DryRun):
     # -- state -------------------------------------------------------------------------------------------
 
     def _final_state(self, stream: RestoredStream) -> list[State]:
-        """Return the state, limited to the partitions that end earlier than their originals."""
+        """Return the stream's state, clamped to the ends of partitions that were restored in part."""
         items, numbers = stream.plan.source.items, range(stream.plan.definition.partitions)
         ends = {number: stream.partitions[number].next_offset or 0 for number in numbers}
-        # A cursor may be any number, so only a cut moves it. All other state refers to existing offsets.
+        # A cursor may be any number, so only a cut at the `until` time moves it. All other state refers to
+        # existing offsets.
         cursors = limited((each for each in items if each.HasField("cursor")), stream.selection.cuts)
         return cursors + limited((each for each in items if not each.HasField("cursor")), ends)
 
     async def _import_state(self, stream: RestoredStream, items: Iterable[State]) -> None:
-        """Bring the state of a stream to `items`."""
+        """Send the changes that make the stream's state equal to `items`."""
         wanted = by_key(items)
         new = changes(stream.imported, wanted)
         stream.imported = wanted
@@ -290,7 +287,7 @@ class Restore(DryRun):
     # -- the end -----------------------------------------------------------------------------------------
 
     async def _verify(self, stream: RestoredStream) -> None:
-        """Read a stream again, and compare it with what was sent."""
+        """Read a restored stream back, and compare it with what was sent."""
         total = sum(each.messages for each in stream.partitions.values())
         with self._reporter.progress(total, f"checking {printable(stream.name)}") as advance:
             for number, sent in stream.partitions.items():
@@ -322,7 +319,7 @@ class Restore(DryRun):
         return count, checksum
 
     async def _finish(self, stream: RestoredStream) -> None:
-        """Make the stream as writable as it was. That ends its restore, and nothing replaces it any more."""
+        """Restore the stream's original read-only state, which marks its restore as complete."""
         if not await self._is_ours(stream):
             raise BackupError(f"another restore has replaced stream {stream.name!r}, or it was deleted")
         readonly = stream.plan.source.description.readonly

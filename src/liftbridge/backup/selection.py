@@ -1,10 +1,10 @@
-"""Selects the messages of a backup that are restored: not the expired ones, and none after a given time.
+"""Selects the messages of a backup to restore, omitting expired ones and those after a given time.
 
-With a time, a partition ends before its first newer message, as a subscription with that stop does. New
+With a time, a partition ends before its first newer message, like a subscription with that stop time. New
 messages get the following offsets, so the restore limits the state of consumers to that end (`cuts`).
 
-Invariant: a job that the restored queue counts as dead keeps its letter, even if it died after the time.
-Otherwise nobody could retry it.
+Invariant: a job that the restored queue counts as dead keeps its dead letter, even if the letter is newer
+than that time. Otherwise the job could not be retried.
 
 Tests: tests/cli/test_object_backups.py, tests/cli/test_cli_backup_state.py.
 """
@@ -19,12 +19,12 @@ from liftbridge.proto import api_pb2
 from liftbridge.util.words import DEAD_LETTER_HEADER
 
 
-class Selection:
-    """The selection for one stream.
+class MessageSelection:
+    """The filter that decides which messages of one stream are restored.
 
     Arguments:
         until: the time in ns since the epoch, or None.
-        letters_end: in a dead-letter stream, the restored queues refer to letters below this offset.
+        letters_end: in a dead-letter stream, the restored queues refer to dead letters below this offset.
 
     Attributes:
         cuts: the next offsets of the partitions that end earlier than in the backup.
@@ -36,7 +36,7 @@ class Selection:
         self._letters_end = letters_end
 
     def of(self, partition: int, messages: Sequence[bytes]) -> list[bytes]:
-        """Return those of the next messages of a partition that are restored."""
+        """Filter the next messages of a partition, and return those to restore."""
         if self._until is not None:
             messages = self._up_to(self._until, partition, messages)
         now = time.time_ns()

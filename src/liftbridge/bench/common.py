@@ -36,19 +36,16 @@ def add_arguments(
         default=Path(),
         help="where the server's temporary data directory is made; its disk is measured (current directory)",
     )
-    running = parser.add_argument_group(
-        "a server that runs already, instead of one started for the benchmark"
-    )
+    running = parser.add_argument_group("an already running server, instead of one started for the benchmark")
     running.add_argument("--server", help="its gRPC address, host:port")
     running.add_argument(
         "--nats", default="127.0.0.1:4222", help="its NATS server, host:port (127.0.0.1:4222)"
     )
     running.add_argument("--server-pid", type=positive, help="its process id, to measure its CPU time")
-    running.add_argument("--nats-pid", type=positive, help="that of its NATS server")
+    running.add_argument("--nats-pid", type=positive, help="the process id of its NATS server")
 
 
 def add_sync(parser: argparse.ArgumentParser, default: str = "always") -> None:
-    """Add `--sync`."""
     parser.add_argument(
         "--sync",
         choices=(*SYNC_POLICIES, "both"),
@@ -64,8 +61,7 @@ def sync_policies(options: argparse.Namespace) -> list[str]:
 
 @asynccontextmanager
 async def server_under_test(options: argparse.Namespace, sync: str) -> AsyncIterator[ServerUnderTest]:
-    """Yield the server that the options name, or start one with the sync policy `sync` for the block.
-    Raises BenchError."""
+    """Yield the server that the options name, or start one with the policy `sync`. Raises BenchError."""
     if options.server is not None:
         yield ServerUnderTest(
             address(options.server, 9292),
@@ -81,7 +77,7 @@ async def server_under_test(options: argparse.Namespace, sync: str) -> AsyncIter
 
 
 def check_data_dir(options: argparse.Namespace) -> None:
-    """Raise BenchError if there is no `--data-dir`."""
+    """Raise BenchError if `--data-dir` is not a directory."""
     if not options.data_dir.is_dir():
         raise BenchError(f"--data-dir {options.data_dir} is no directory; create it, or name another")
 

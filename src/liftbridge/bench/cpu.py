@@ -15,7 +15,7 @@ from liftbridge.bench._load import process_cpu_ns
 
 
 class CpuMeter:
-    """Measures the CPU time of processes, given by the names of their figures; None is unknown."""
+    """A meter of the CPU time of several processes, keyed by name. A pid of None is an unknown process."""
 
     def __init__(self, pids: Mapping[str, int | None]) -> None:
         self._pids = dict(pids)
@@ -55,7 +55,7 @@ def cpu_figures(
 
 
 def cpu_seconds(pid: int | None) -> float | None:
-    """Return the CPU time of a process; None if there is no process or the system does not say."""
+    """Return the CPU time of a process; None if there is no process or the system does not report it."""
     if pid is None:
         return None
     try:

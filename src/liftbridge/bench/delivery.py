@@ -17,23 +17,23 @@ from liftbridge.bench._load import Histogram
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.latency import merged, run_figures
-from liftbridge.bench.publishing import Published, publishers
+from liftbridge.bench.publishing import PublishResult, publishers
 from liftbridge.bench.report import Run
 from liftbridge.bench.target import Load, Received, Subscriber, Target
 
-LIVE_SECONDS = 30.0
-POLL_SECONDS = 0.002
+SUBSCRIBE_TIMEOUT = 30.0
+POLL_INTERVAL = 0.002
 
 
 @dataclass(frozen=True)
-class Delivered:
+class DeliveryResult:
     """The result of publishers and subscribers that ran together.
 
     `used` has the CPU seconds of the target's processes. `latency` is that of all subscribers, from when a
     message was due, or was sent in a closed loop, to its arrival.
     """
 
-    published: Published
+    published: PublishResult
     received: list[Received]
     pids: dict[str, int | None]
     used: dict[str, float | None]
@@ -63,9 +63,8 @@ class Delivered:
         return figures | run_figures("ack", self.published.latency)
 
 
-async def deliver(target: Target, load: Load, subscribers: int, window: int, label: str) -> Delivered:
-    """Publish a load to a new stream while so many subscribers follow it, with a flow-control window in
-    bytes.
+async def deliver(target: Target, load: Load, subscribers: int, window: int, label: str) -> DeliveryResult:
+    """Publish a load to a new stream that `subscribers` follow, each with a flow-control `window` in bytes.
 
     Raises BenchError if a message was lost, refused or delivered twice.
     """
@@ -93,7 +92,7 @@ async def deliver(target: Target, load: Load, subscribers: int, window: int, lab
             used = cpu.used()
             watching.cancel_scope.cancel()
     latencies = merged(follower.latency for follower in followers)
-    return Delivered(published, received, target.server.pids, used, latencies)
+    return DeliveryResult(published, received, target.server.pids, used, latencies)
 
 
 async def show_received(subscribers: list[Subscriber], messages: int, label: str) -> None:
@@ -106,9 +105,9 @@ async def show_received(subscribers: list[Subscriber], messages: int, label: str
 
 
 async def _until_live(followers: list[Subscriber]) -> None:
-    with trio.move_on_after(LIVE_SECONDS):
-        # Threads without the GIL see it first; nobody there could set an event.
+    with trio.move_on_after(SUBSCRIBE_TIMEOUT):
+        # The flag is set by C threads without the GIL, which cannot set an event, so poll it.
         while not all(follower.live for follower in followers):  # noqa: ASYNC110
-            await trio.sleep(POLL_SECONDS)
+            await trio.sleep(POLL_INTERVAL)
         return
-    raise BenchError(f"a subscription was not live within {LIVE_SECONDS:.0f} s")
+    raise BenchError(f"a subscription was not live within {SUBSCRIBE_TIMEOUT:.0f} s")

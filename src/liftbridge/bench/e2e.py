@@ -47,7 +47,7 @@ async def run(options: argparse.Namespace) -> list[Result]:
 
 
 async def follow(options: argparse.Namespace, figures: tuple[Figure, ...]) -> list[Result]:
-    """Measure publishers and subscribers at once, as this workload and `mixed` do. Raises BenchError."""
+    """Run publishers and subscribers concurrently, for this workload and `mixed`. Raises BenchError."""
     rounds.check(options)
     load = publish.load_of(options, stamped=True)
 

@@ -5,9 +5,9 @@ with the sync policy `always`. The publishers request no acks, so only NATS slow
 too slow loses messages, and the result contains their number. With `--rate`, each message has a time at which
 it is sent, whatever the server does.
 
-Every plain message passes nats-server first, so no server after it can be faster. On a machine with few
-cores, NATS is often the limit. So NATS alone is measured right before each run, with the same publishers and
-the same nats-server: other load on the machine affects both equally.
+Every plain message passes nats-server first, so no server that reads from it can be faster. On a machine with
+few cores, NATS is often the limit. So NATS alone is measured right before each run, with the same publishers
+and the same nats-server: other load on the machine affects both equally.
 
 A message counts as lost if it is not stored and the server has stored nothing for ten seconds.
 """
@@ -23,7 +23,7 @@ import trio
 
 from liftbridge.bench import common, publish, rounds
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.publishing import Published, publishers
+from liftbridge.bench.publishing import PublishResult, publishers
 from liftbridge.bench.report import Figure, Result
 from liftbridge.bench.sockets import connect_nats, receive_in_thread
 from liftbridge.bench.target import Load, Target
@@ -87,11 +87,13 @@ async def run(options: argparse.Namespace) -> list[Result]:
 
 
 async def measure_nats(target: Target, load: Load) -> float:
-    """Measure how fast NATS alone delivers the same messages to a client that discards them. Return messages
-    per second from the first message sent to the last one received. Raises BenchError if some were lost."""
+    """Measure how fast NATS alone delivers the same messages to a client that discards them.
+
+    Returns messages per second, from the first send to the last receipt. Raises BenchError if any are lost.
+    """
     subject = f"bench-{secrets.token_hex(4)}"
     expected = load.messages * len(f"MSG {subject} 1 {load.size}\r\n{'':{load.size}}\r\n")
-    published: list[Published] = []
+    published: list[PublishResult] = []
     async with publishers(target, subject, load) as source:
         nats = target.server.nats
         connection, _ = await trio.to_thread.run_sync(connect_nats, nats, f"{subject} 1")

@@ -22,13 +22,13 @@ from liftbridge.bench.jetstream_target import JetStreamTarget, start_jetstream
 from liftbridge.bench.server import START_SECONDS, ServerUnderTest
 
 HOST = "127.0.0.1"
-LOOK_SECONDS = 0.05
+POLL_INTERVAL = 0.05
 # A cluster without a leader does not answer all requests.
-ANSWER_SECONDS = 0.5
+READY_REQUEST_TIMEOUT = 0.5
 
 
 class JetStreamCluster(JetStreamTarget):
-    """The servers of a cluster, by their names."""
+    """A benchmark target that consists of several JetStream servers, keyed by name."""
 
     def __init__(self, servers: Mapping[str, ServerUnderTest]) -> None:
         first, *others = servers.values()
@@ -44,7 +44,7 @@ class JetStreamCluster(JetStreamTarget):
             while True:
                 try:
                     answer = await trio.to_thread.run_sync(
-                        self._ask, "$JS.API.STREAM.CREATE.trial", trial, ANSWER_SECONDS
+                        self._ask, "$JS.API.STREAM.CREATE.trial", trial, READY_REQUEST_TIMEOUT
                     )
                 except BenchError as error:
                     answer = {"error": error}
@@ -52,12 +52,12 @@ class JetStreamCluster(JetStreamTarget):
                     await self._call("STREAM.DELETE.trial", {})
                     return
                 reason = answer["error"]
-                await trio.sleep(LOOK_SECONDS)
+                await trio.sleep(POLL_INTERVAL)
         raise BenchError(f"the JetStream cluster is not ready after {START_SECONDS:.0f} s: {reason}")
 
     @asynccontextmanager
     async def stream(self) -> AsyncIterator[str]:
-        """Create a stream for the block. Its leader is `server` then."""
+        """Create a stream for the duration of the block, and point `server` at its leader."""
         async with super().stream() as name:
             self.server = self.server.led_by(self._servers[await self._leader(name)].grpc)
             yield name
@@ -70,7 +70,7 @@ class JetStreamCluster(JetStreamTarget):
                 current = sum(replica["current"] for replica in cluster.get("replicas", ()))
                 if cluster.get("leader") and current == self._replicas - 1:
                     return str(cluster["leader"])
-                await trio.sleep(LOOK_SECONDS)
+                await trio.sleep(POLL_INTERVAL)
         raise BenchError(f"the replicas of JetStream's {stream} are not current after {START_SECONDS:.0f} s")
 
 

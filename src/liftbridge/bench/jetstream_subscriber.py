@@ -1,9 +1,10 @@
-"""An ordered JetStream consumer on a NATS connection: creates it, lets `_load` count, and checks the result.
+"""Reads a stream with an ordered JetStream consumer, counts the messages in `_load`, and checks the result.
 
 Ordered consumers read a stream from its beginning without acks, and are the fastest way to do so: they are
 kept in memory, with one replica and without redelivery, and the client notices missing messages by their
-sequence numbers. There are two kinds. For a *push* consumer, the server sends until its flow control, which
-the client answers, stops it. From a *pull* consumer, the client requests a number of messages at a time.
+sequence numbers. There are two kinds. For a *push* consumer, the server keeps sending as long as the client
+responds to its flow-control requests. From a *pull* consumer, the client requests a number of messages at a
+time.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ SILENCE_MS = 30_000
 
 
 class OrderedConsumer(Subscriber):
-    """A subscription of JetStream."""
+    """A benchmark subscriber that reads through an ordered JetStream consumer."""
 
     _counter: JetStreamCounter
 
@@ -112,7 +113,7 @@ class OrderedConsumer(Subscriber):
 
 @asynccontextmanager
 async def consumer(nats: tuple[str, int], kind: str, *, stamped: int = 0) -> AsyncIterator[OrderedConsumer]:
-    """Connect to a nats-server for one ordered consumer of a kind of `KINDS`.
+    """Connect to a nats-server for one ordered consumer. `kind` is one of `KINDS`.
 
     Raises BenchError if the server cannot be reached.
     """

@@ -1,4 +1,4 @@
-"""JetStream of the bundled nats-server as a target, for a comparison measured within the same minutes.
+"""The benchmark target for JetStream of the bundled nats-server, for side-by-side comparisons.
 
 It uses the same nats-server program, with the same Go settings and limits as the embedded server of
 Liftbridge, a file-based stream with one replica, and an equivalent sync policy. `sync_interval: always` syncs
@@ -27,15 +27,15 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_subscriber import KINDS, consumer
 from liftbridge.bench.server import NATS_SETTINGS, ServerUnderTest, address, write_settings
 from liftbridge.bench.sockets import CONNECT_SECONDS, connect, greet
-from liftbridge.bench.target import Load, Publisher, Share, Subscriber, Target, nats_publisher
+from liftbridge.bench.target import Load, Publisher, PublisherShare, Subscriber, Target, nats_publisher
 from liftbridge.nats.embedded import EmbeddedNats, EmbeddedNatsError
 
 SYNC_INTERVALS = {"never": "24h", "interval": "50ms", "always": "always"}
-ANSWER_BYTES = 1 << 20
+MAX_RESPONSE_BYTES = 1 << 20
 
 
 class JetStreamTarget(Target):
-    """A nats-server with JetStream."""
+    """A benchmark target that consists of one nats-server with JetStream."""
 
     name = "jetstream"
     via = "nats"
@@ -58,11 +58,11 @@ class JetStreamTarget(Target):
                 await self._call(f"STREAM.DELETE.{name}", {})
 
     async def stored(self, stream: str) -> tuple[int, int]:
-        """Return the number of stored messages twice: as committed and as stored, which is the same here."""
+        """Return the committed and the stored message count, which are the same for JetStream."""
         count = int((await self._call(f"STREAM.INFO.{stream}", {}))["state"]["messages"])
         return count, count
 
-    def publisher(self, stream: str, load: Load, share: Share) -> tuple[socket.socket, Publisher]:
+    def publisher(self, stream: str, load: Load, share: PublisherShare) -> tuple[socket.socket, Publisher]:
         inbox = f"_INBOX.{secrets.token_hex(8)}"
         value = messages.value(load.size, stamped=load.stamped)
         template = messages.plain(stream, inbox, value, load.policy)
@@ -94,18 +94,18 @@ class JetStreamTarget(Target):
                 greet(connection, f"SUB {inbox} 1\r\n".encode())
                 connection.sendall(messages.nats_pub(subject, payload, inbox))
                 connection.settimeout(seconds)
-                return _answer(connection)
+                return _read_response(connection)
         except OSError as error:
             raise BenchError(f"JetStream does not answer {subject}: {error}") from error
 
 
-def _answer(connection: socket.socket) -> dict[str, Any]:
+def _read_response(connection: socket.socket) -> dict[str, Any]:
     """Receive one message, and return its JSON."""
     received = b""
-    while len(received) < ANSWER_BYTES:
+    while len(received) < MAX_RESPONSE_BYTES:
         line, separator, rest = received.partition(b"\r\n")
         if separator and not line.startswith(b"MSG "):
-            received = rest  # a PING, which may wait for as long as a call takes
+            received = rest  # a PING, which can go unanswered for the duration of one call
             continue
         if separator and len(rest) >= int(line.split()[-1]) + 2:
             answer: dict[str, Any] = json.loads(rest[: int(line.split()[-1])])
@@ -131,8 +131,7 @@ async def jetstream(options: argparse.Namespace, sync: str) -> AsyncIterator[Jet
 async def start_jetstream(
     nursery: trio.Nursery, directory: Path, sync: str, more: Mapping[str, object]
 ) -> ServerUnderTest:
-    """Start a nats-server with JetStream and `more` settings, which ends with the nursery's tasks. Raises
-    BenchError."""
+    """Start a nats-server with JetStream and `more` settings in the nursery. Raises BenchError."""
     config = directory / "nats.conf"
     settings = {
         **NATS_SETTINGS,
@@ -141,7 +140,7 @@ async def start_jetstream(
     }
     write_settings(config, settings)
     log = logging.getLogger("liftbridge.bench.jetstream")
-    log.setLevel(logging.CRITICAL + 1)  # what it says when it does not start is in the error
+    log.setLevel(logging.CRITICAL + 1)  # the exception already has its startup errors
     nats = EmbeddedNats(config_file=config, log_to=log, runtime_dir=directory / "run")
     try:
         url = await nursery.start(nats.run)

@@ -8,7 +8,7 @@ from liftbridge.bench._load import Histogram
 from liftbridge.bench.report import Figure
 
 PERCENTILES = (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9), ("p99_99", 99.99))
-# The curve in plots and JSON has ten points for each further nine.
+# The curve in plots and JSON has ten points per decade: 90 to 99 %, 99 to 99.9 %, and so on.
 CURVE = tuple(100.0 * (1.0 - 10.0 ** (-step / 10.0)) for step in range(61))
 
 

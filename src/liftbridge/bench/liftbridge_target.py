@@ -12,7 +12,7 @@ from liftbridge.bench import common, messages, replay, streams
 from liftbridge.bench._load import STREAM_ID, GrpcPublisher
 from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.sockets import connect
-from liftbridge.bench.target import Load, Publisher, Share, Subscriber, Target, nats_publisher
+from liftbridge.bench.target import Load, Publisher, PublisherShare, Subscriber, Target, nats_publisher
 from liftbridge.protocol import http2
 
 # Responses are small, so this is more than the server sends at once.
@@ -25,7 +25,7 @@ class LiftbridgeTarget(Target):
     name = "liftbridge"
     first_offset = 0
 
-    def __init__(self, server: ServerUnderTest, api: streams.Streams) -> None:
+    def __init__(self, server: ServerUnderTest, api: streams.StreamAdminClient) -> None:
         self.server = server
         self._api = api
 
@@ -36,8 +36,8 @@ class LiftbridgeTarget(Target):
         high_watermark, newest = await self._api.offsets(stream)
         return high_watermark + 1, newest + 1
 
-    def publisher(self, stream: str, load: Load, share: Share) -> tuple[socket.socket, Publisher]:
-        """Connect a publisher over NATS, of `PublishAsync`, or for a window of 1 of `Publish`."""
+    def publisher(self, stream: str, load: Load, share: PublisherShare) -> tuple[socket.socket, Publisher]:
+        """Connect a publisher that uses NATS, `PublishAsync`, or the unary `Publish` if the window is 1."""
         value = messages.value(load.size, stamped=load.stamped)
         if load.via not in ("grpc", "async"):
             return self._nats_publisher(stream, load, share, value)
@@ -47,7 +47,7 @@ class LiftbridgeTarget(Target):
         return replay.connect(self.server.grpc, window, stamped=stamped)
 
     def _nats_publisher(
-        self, stream: str, load: Load, share: Share, value: bytes
+        self, stream: str, load: Load, share: PublisherShare, value: bytes
     ) -> tuple[socket.socket, Publisher]:
         inbox = f"_INBOX.{secrets.token_hex(8)}"
         if load.via == "plain":
@@ -59,7 +59,7 @@ class LiftbridgeTarget(Target):
         return nats_publisher(self.server.nats, template, load, share, size=size, inbox=inbox)
 
     def _grpc_publisher(
-        self, stream: str, load: Load, share: Share, value: bytes
+        self, stream: str, load: Load, share: PublisherShare, value: bytes
     ) -> tuple[socket.socket, Publisher]:
         unary = load.unary
         template = messages.request(stream, value, load.policy)
@@ -94,7 +94,7 @@ class LiftbridgeTarget(Target):
 
 @asynccontextmanager
 async def liftbridge(options: argparse.Namespace, sync: str) -> AsyncIterator[LiftbridgeTarget]:
-    """Run the server that the options ask for, for a block. Raises BenchError."""
+    """Yield a target for the server that the options name or describe. Raises BenchError."""
     async with common.server_under_test(options, sync) as server:
         async with streams.connect(server) as api:
             yield LiftbridgeTarget(server, api)

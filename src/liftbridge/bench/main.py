@@ -1,7 +1,7 @@
 """The command `liftbridge-bench`.
 
-Exit status: 0 if it is finished, 1 if there is no result or messages were lost (the reason is on standard
-error), 2 if the command line is wrong.
+Exit status: 0 on success, 1 if there is no result or messages were lost (the reason is on standard error), 2
+if the command line is wrong.
 """
 
 from __future__ import annotations
@@ -38,20 +38,19 @@ STOPPED = "stopped"
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the parser of the command line."""
     top = argparse.ArgumentParser(
         prog="liftbridge-bench",
-        description="Measure a Liftbridge server: by default one that is started for it and gone afterwards.",
+        description="Benchmark a Liftbridge server. By default, a temporary server is started for the run.",
     )
     commands = top.add_subparsers(dest="command", required=True)
     for name, module, text in (
         ("publish", publish, "messages with acks, synchronous or pipelined, over NATS or gRPC"),
         ("ingest", ingest, "plain NATS messages into one partition"),
-        ("subscribe", subscribe, "replay of a stream, or its tail, by clients that count"),
+        ("subscribe", subscribe, "replay or tailing of a stream by clients that count the messages"),
         ("e2e", e2e, "latency from publish to delivery, at a rate"),
         ("mixed", mixed, "publishers and subscribers at once"),
-        ("replicate", replicate, "messages acked by all of three replicas, beside one"),
-        ("recover", recover, "start of a server that was killed"),
+        ("replicate", replicate, "messages acked by three replicas, compared with one replica"),
+        ("recover", recover, "restart time of a server that was killed"),
     ):
         command = commands.add_parser(
             name,
@@ -85,10 +84,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 class _StopRequest:
-    """Ends a benchmark on SIGTERM as on Ctrl-C, so that its servers and files go with it.
+    """A SIGTERM handler that cancels the benchmark like Ctrl-C, so its servers and files are cleaned up.
 
     The signal may come twice: `timeout` of coreutils sends it to the process and to its group. The second one
-    is ignored, as it would end this process while it cleans up.
+    is ignored, because it would kill this process while it cleans up.
     """
 
     def __init__(self) -> None:
@@ -102,7 +101,7 @@ class _StopRequest:
         self._cancel()
 
     async def run(self, work: Callable[[], Awaitable[list[report.Result]]]) -> list[report.Result]:
-        """Do the work. Raises KeyboardInterrupt when the signal came before its end."""
+        """Run `work`. Raises KeyboardInterrupt if the signal arrives before it finishes."""
         results: list[report.Result] = []
         token = trio.lowlevel.current_trio_token()
         with trio.CancelScope() as scope:
@@ -132,7 +131,7 @@ def _reason(error: BaseException) -> tuple[str | None, int]:
         found = [_reason(inner) for inner in error.exceptions]
         if (STOPPED, 130) in found:
             return STOPPED, 130
-        # The end of the server explains why the calls failed.
+        # Prefer a BenchError, such as the exit of the server, because it explains why the calls failed.
         known = [reason for reason in found if reason[0] is not None]
         ends = [
             reason

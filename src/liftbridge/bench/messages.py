@@ -1,7 +1,8 @@
 """Encodes the messages of publishers once, as templates into which `_load` writes serial numbers and times.
 
-The usual libraries build a template, with markers at the variable places. Then the markers are searched for.
-So no offset is computed here, and a change of the protobuf messages cannot make one wrong.
+Each template is built with the ordinary libraries, with markers in the variable fields, and the markers'
+positions are then found by searching. No position is computed, so a change to the protobuf messages cannot
+break one.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ POLICIES = {"leader": api_pb2.LEADER, "all": api_pb2.ALL, "none": api_pb2.NONE}
 CALL_SECONDS = 30
 
 _SERIAL = "feedfacecafebeef"
-_STAMP = b"\xf5stamp goes here"  # no text, so that no subject and no stream can contain it
+_STAMP = b"\xf5stamp goes here"  # invalid UTF-8, so no subject or stream name can contain it
 _ENVELOPE_HEADER = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00"  # magic, version 0, 8 bytes, no flags, a publish
 _ANY_OFFSET = -1
 
 
 @dataclass(frozen=True)
 class Template:
-    """A message template, with the positions of serial number and stamp; -1 for none."""
+    """An encoded message, with the positions of its serial number and timestamp (-1 if it has none)."""
 
     data: bytes
     serial_at: int = -1
@@ -35,12 +36,12 @@ class Template:
 
 
 def value(size: int, *, stamped: bool) -> bytes:
-    """Return `size` letters; with a stamp, they begin with a mark for its place. Raises BenchError."""
+    """Return `size` letters. If `stamped`, they begin with the timestamp marker. Raises BenchError."""
     if stamped and size < STAMP_BYTES:
         raise BenchError(
             f"latency needs messages of {STAMP_BYTES} bytes at least: --size {size} is too small"
         )
-    source = random.Random(size)  # noqa: S311  # values are to differ from zeros, not to be secret
+    source = random.Random(size)  # noqa: S311  # filler, not a secret
     letters = "".join(source.choices(string.ascii_letters, k=size)).encode()
     return _STAMP + letters[STAMP_BYTES:] if stamped else letters
 

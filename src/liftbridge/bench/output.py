@@ -1,6 +1,4 @@
-"""The outputs of a result: text or JSON on standard output, CSV, and a plot. They are checked before the
-measurement starts.
-"""
+"""Writes results as text, JSON, CSV or a plot. The destinations are checked before the measurement starts."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def draw(path: Path, command: str, machine: Mapping[str, str], results: Sequence
 
 
 def _draw_latencies(axes: Any, results: Sequence[Result]) -> None:
-    """Percentiles, with as much room for each further nine."""
+    """Plot latency by percentile, on an axis with equal spacing for 90, 99, 99.9 and so on."""
     for result in results:
         for name, points in result.curves.items():
             inside = [(100.0 / (100.0 - percent), us) for percent, us in points if percent < 100.0]

@@ -4,9 +4,9 @@ The time counts from the first message to the last ack, or without acks until th
 message as committed. Every ack is checked: each message has exactly one, none is negative, and all offsets
 differ. Afterwards the server must have stored exactly the published messages.
 
-The latency ends with the ack. It starts when a message was sent or, with `--rate`, when it was due. The
-second is what a user experiences whose messages arrive at their own pace. The first omits the time for which
-messages wait for a slow server, because nothing is sent meanwhile (coordinated omission).
+The latency ends with the ack. It starts when a message was sent or, with `--rate`, when it was due. The due
+time reflects the experience of a user whose messages arrive at their own pace. The send time omits the time
+for which messages wait for a slow server, because nothing is sent meanwhile (coordinated omission).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from liftbridge.bench import common, latency, rounds
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import POLICIES
-from liftbridge.bench.publishing import Published, Publishers, publishers
+from liftbridge.bench.publishing import PublisherGroup, PublishResult, publishers
 from liftbridge.bench.report import Figure, Result
 from liftbridge.bench.target import Load, Target
 from liftbridge.util.progress import ProgressBar
@@ -29,7 +29,7 @@ DEFAULT_WINDOW = 1024
 MAX_WINDOW = 1 << 20
 IDLE_SECONDS = 10.0
 """Messages count as lost when nothing more was stored for this time."""
-# Ask the server often only near the end, because answers take its time.
+# Poll frequently only near the end, because each request costs the server time.
 POLL_MIN_SECONDS = 0.001
 POLL_MAX_SECONDS = 0.1
 PIPELINED_MESSAGES = 1_000_000
@@ -140,7 +140,7 @@ async def run(options: argparse.Namespace) -> list[Result]:
 
 
 async def measure(options: argparse.Namespace, targets: rounds.Targets | None = None) -> list[Result]:
-    """Publish as the options say. `targets` as for `rounds.measure`."""
+    """Run the publish workload. `targets` is passed to `rounds.measure`."""
     load = load_of(options)
 
     async def once(target: Target, _: None, label: str, warm_up: bool) -> rounds.Measured:
@@ -179,13 +179,13 @@ async def run_once(target: Target, load: Load, label: str) -> rounds.Measured:
 
 
 async def store(target: Target, stream: str, load: Load, label: str) -> None:
-    """Publish an acked load to an empty stream, and nothing else. Raises BenchError."""
+    """Fill an empty stream with an acked load, without measuring. Raises BenchError."""
     async with publishers(target, stream, load) as source:
         await watched(source, load, label)
     await check_stored(target, stream, load.messages, load.messages)
 
 
-async def watched(source: Publishers, load: Load, label: str) -> Published:
+async def watched(source: PublisherGroup, load: Load, label: str) -> PublishResult:
     """Publish with a progress bar. Raises BenchError."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(common.show_progress, lambda: source.done, load.messages, label)

@@ -22,7 +22,7 @@ SILENCE_MS = 30_000
 
 
 @dataclass(frozen=True)
-class Published:
+class PublishResult:
     """The result of all publishers of a load. Times are monotonic ns.
 
     Attributes:
@@ -42,7 +42,9 @@ class Published:
     latency: Histogram = field(compare=False)
 
 
-class Publishers:
+class PublisherGroup:
+    """The connected publishers of one load."""
+
     def __init__(
         self, target: Target, load: Load, members: Sequence[tuple[socket.socket, Publisher]]
     ) -> None:
@@ -57,17 +59,13 @@ class Publishers:
             publisher.acks.acked if self._load.acked else publisher.sent for _, publisher in self._members
         )
 
-    async def run(self) -> Published:
-        """Publish everything.
-
-        Raises:
-            BenchError: a message was refused or has no ack, there are too many acks, or the connection broke.
-        """
+    async def run(self) -> PublishResult:
+        """Publish all messages. Raises BenchError on a negative, missing or extra ack, or a disconnect."""
         async with trio.open_nursery() as nursery:
             for connection, publisher in self._members:
                 nursery.start_soon(receive_in_thread, connection, _running(publisher, connection, self._load))
         publishers = [publisher for _, publisher in self._members]
-        published = Published(
+        published = PublishResult(
             first_ns=min(publisher.first_ns for publisher in publishers),
             sent_ns=max(publisher.sent_ns for publisher in publishers),
             end_ns=max(publisher.end_ns for publisher in publishers),
@@ -78,7 +76,7 @@ class Publishers:
         self._check(published, sum(publisher.acks.offset_sum for publisher in publishers))
         return published
 
-    def _check(self, published: Published, offset_sum: int) -> None:
+    def _check(self, published: PublishResult, offset_sum: int) -> None:
         messages, first = self._load.messages, self._target.first_offset
         if not self._load.acked:
             return
@@ -126,7 +124,7 @@ def explain(refused: RefusedError, publisher: Publisher) -> str:
 
 
 @asynccontextmanager
-async def publishers(target: Target, stream: str, load: Load) -> AsyncIterator[Publishers]:
+async def publishers(target: Target, stream: str, load: Load) -> AsyncIterator[PublisherGroup]:
     """Connect the publishers of a load for a block. Raises BenchError."""
     members: list[tuple[socket.socket, Publisher]] = []
     try:
@@ -135,9 +133,9 @@ async def publishers(target: Target, stream: str, load: Load) -> AsyncIterator[P
                 member = await trio.to_thread.run_sync(target.publisher, stream, load, share)
             except OSError as error:
                 raise BenchError(f"a publisher cannot connect: {error}") from error
-            member[0].settimeout(None)  # the loop itself waits
+            member[0].settimeout(None)  # the C loop does its own waiting
             members.append(member)
-        yield Publishers(target, load, members)
+        yield PublisherGroup(target, load, members)
     finally:
         for connection, _ in members:
             connection.close()

@@ -41,7 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_arguments(parser, size=1024)
     parser.set_defaults(messages=None, sync="never")
     parser.add_argument(
-        "--gib", type=_gib, default=1.0, help="GiB of values in the log, unless --messages tells (1)"
+        "--gib", type=_gib, default=1.0, help="GiB of values in the log, unless --messages is given (1)"
     )
     parser.add_argument("--scan", action="store_true", help="remove index files first, so that all is read")
 

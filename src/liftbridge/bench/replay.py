@@ -30,7 +30,7 @@ RESOURCE_EXHAUSTED = 8  # the gRPC status of a subscription that has reached its
 
 
 class Replay(Subscriber):
-    """A subscription of Liftbridge."""
+    """A benchmark subscriber that reads one Liftbridge subscription over raw HTTP/2."""
 
     _counter: SubscribeCounter
 
@@ -92,7 +92,7 @@ class Replay(Subscriber):
 
 @asynccontextmanager
 async def connect(server: tuple[str, int], window: int, *, stamped: int = 0) -> AsyncIterator[Replay]:
-    """Connect to the gRPC API of a server for one subscription. `window` is that of connection and stream.
+    """Connect to the gRPC API of a server for one subscription. `window` is the flow-control window.
 
     Raises BenchError if the server cannot be reached.
     """

@@ -1,12 +1,12 @@
 """`liftbridge-bench replicate`: messages that are acked when every in-sync replica has them.
 
-Three servers run on one machine with one NATS server. Streams with one replica and with three take turns, and
-the difference is the cost of replication. Everything else is as in `publish`: ack policy `ALL`, every ack
-checked, and every message stored once. The servers share the processors with the load generator, so the
-result shows what one machine can do, not three. Publishers of gRPC connect to the leader, and "server CPU" is
-that of the leader.
+Three servers run on one machine with one NATS server. Streams with one and with three replicas are measured
+alternately, and the difference is the cost of replication. Everything else is as in `publish`: ack policy
+`ALL`, every ack checked, and every message stored once. The servers share the processors with the load
+generator, so the result shows what one machine can do, not three. Publishers of gRPC connect to the leader,
+and "server CPU" is that of the leader.
 
-With `--against jetstream`, the streams with three replicas take turns with those of a JetStream cluster of
+With `--against jetstream`, the streams with three replicas alternate with those of a JetStream cluster of
 three servers, whose publishers connect to the leader as well.
 """
 
@@ -32,10 +32,13 @@ REPLICAS = (1, 3)
 
 
 class ReplicatedTarget(LiftbridgeTarget):
-    """A cluster, and the number of replicas of its streams."""
+    """A benchmark target that creates streams with a fixed number of replicas in a Liftbridge cluster."""
 
     def __init__(
-        self, server: ServerUnderTest, apis: Mapping[tuple[str, int], streams.Streams], replicas: int
+        self,
+        server: ServerUnderTest,
+        apis: Mapping[tuple[str, int], streams.StreamAdminClient],
+        replicas: int,
     ) -> None:
         super().__init__(server, apis[server.grpc])
         self.name = f"{replicas} replica{'s' if replicas > 1 else ''}"
@@ -44,7 +47,7 @@ class ReplicatedTarget(LiftbridgeTarget):
 
     @asynccontextmanager
     async def stream(self) -> AsyncIterator[str]:
-        """Create a stream with one partition and its replicas for the block. Its leader is `server` then."""
+        """Create a replicated stream for the duration of the block, and point `server` at its leader."""
         async with self._api.temporary(self._replicas) as name:
             self.server = self.server.led_by(await self._leader(name))
             yield name

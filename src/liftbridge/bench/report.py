@@ -27,7 +27,6 @@ class Figure:
     decimals: int = 0
 
     def show(self, value: float | None) -> str:
-        """Return the value as text; n/a for None."""
         return "n/a" if value is None else f"{value:,.{self.decimals}f}"
 
 
@@ -98,7 +97,7 @@ def ratio_table(results: Sequence[Result]) -> str:
 
 def percentile(values: Sequence[float], percent: float) -> float:
     """Return the smallest of `values` that `percent` of them do not exceed (nearest rank)."""
-    assert values, "there is no percentile of nothing"
+    assert values, "a percentile needs at least one value"
     ordered = sorted(values)
     return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)]
 

@@ -1,7 +1,7 @@
 """Runs a workload on all targets: a warm-up, and then rounds with one run of each target.
 
-All targets are running the whole time and take turns, so that other load on the machine, or a change of its
-speed, affects all equally. An idle target costs nothing that matters.
+All targets are running the whole time and are measured alternately, so that other load on the machine, or a
+change of its speed, affects all equally. An idle target costs nothing that matters.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from liftbridge.bench.target import Target
 
 @dataclass(frozen=True)
 class Measured:
-    """One run: its figures, and its latencies by kind."""
+    """The figures of one run, and its latency histograms by kind."""
 
     figures: Run
     latencies: Mapping[str, Histogram] = field(default_factory=dict)
@@ -35,17 +35,16 @@ OTHERS = {"jetstream": jetstream}
 """The servers that a workload can run against, by their names on the command line."""
 
 Once = Callable[[Target, T, str, bool], Awaitable[Measured]]
-"""One run of a workload. Its arguments: the target, what was prepared there, a label, whether it is a
-warm-up."""
+"""One run of a workload, given the target, the result of `prepare`, a label, and whether it is a warm-up."""
 
 
 Targets = Callable[[argparse.Namespace, str], AbstractAsyncContextManager[list[Target]]]
-"""Starts the targets with a sync policy for a block."""
+"""A context manager factory that starts the targets with a given sync policy."""
 
 
 @asynccontextmanager
 async def nothing(target: Target) -> AsyncIterator[None]:
-    """The preparation of workloads that need none."""
+    """Prepare nothing, for workloads that need no preparation."""
     yield
 
 
@@ -89,12 +88,11 @@ async def measure(
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add `--against`."""
     parser.add_argument(
         "--against",
         action="append",
         choices=tuple(OTHERS),
-        help="run the same against another system, taking turns, and print the ratio",
+        help="also run the workload against another system, alternately, and print the ratios",
     )
 
 

@@ -29,8 +29,8 @@ from liftbridge.util.processes import OWN_GROUP
 START_SECONDS = 30.0
 STOP_SECONDS = 20.0
 LAST_LINES = 15
-# These are for clusters that listen on the loopback interface during a run.
-SECRET = "liftbridge-bench cluster"  # noqa: S105  # known to whoever reads this
+# The cluster secret of benchmark servers, which listen only on the loopback interface.
+SECRET = "liftbridge-bench cluster"  # noqa: S105  # not confidential
 
 # The limits of an embedded NATS server, and a port that the system chooses.
 NATS_SETTINGS = {
@@ -87,7 +87,7 @@ def address(text: str, default_port: int) -> tuple[str, int]:
 
 @asynccontextmanager
 async def own_server(sync: str, parent: Path) -> AsyncIterator[ServerUnderTest]:
-    """`run` in a directory below `parent` that is made for the block, and removed afterwards."""
+    """Run a server for the duration of the block, in a temporary directory below `parent`."""
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:
         async with run(Path(name).resolve(), sync) as life:
             yield life.server
@@ -109,7 +109,7 @@ async def own_cluster(sync: str, parent: Path, count: int) -> AsyncIterator[Serv
 
 
 class Life:
-    """A running server that this program has started. It took `start_seconds` until it served clients."""
+    """A running server process that the benchmark has started. It became ready after `start_seconds`."""
 
     def __init__(
         self, process: trio.Process, log: ServerLog, server: ServerUnderTest, start_seconds: float
@@ -120,7 +120,7 @@ class Life:
         self._log = log
 
     async def kill(self) -> None:
-        """Kill it with SIGKILL, so that it closes and flushes nothing."""
+        """Kill the server with SIGKILL, so that it closes and flushes nothing."""
         self._log.ending = True
         self._process.kill()
         await self._process.wait()
@@ -142,10 +142,10 @@ async def run(
         sync: `streams.sync.policy`.
         start_seconds: the longest time until it serves clients.
         joins: URL of the NATS server whose cluster it joins; empty for a cluster of its own.
-        more: more settings.
+        more: additional configuration keys.
 
     Raises:
-        BenchError: the server does not start, or ends during the block; the text has its last log lines.
+        BenchError: the server does not start, or exits during the block; the message has its last log lines.
     """
     directory.mkdir(exist_ok=True)
     started = time.monotonic()
@@ -178,7 +178,7 @@ async def run(
             nursery.cancel_scope.cancel()
     finally:
         with trio.CancelScope(shield=True):
-            # Without effect if it has ended. Otherwise it took too long, or nobody needs its data.
+            # No effect if it has exited. Otherwise it was too slow to stop, or its data is not needed.
             process.kill()
             await process.wait()
             readiness.close()
@@ -222,10 +222,9 @@ def _nats_pid(directory: Path) -> int | None:
 
 
 class ServerLog:
-    """Reads the output of a server, and keeps its last lines for error messages.
+    """A reader of a server's output, which keeps the last lines for error messages.
 
-    Attributes:
-        ending: whether the server was asked to end.
+    Set `ending` before stopping the server, so that its exit is not reported as an error.
     """
 
     def __init__(self, process: trio.Process) -> None:
@@ -238,9 +237,9 @@ class ServerLog:
         return "; its last lines:\n" + "\n".join(self._lines) if self._lines else "; it printed nothing"
 
     async def read(self) -> None:
-        """Read until the server ends. Raises BenchError if it was not asked to."""
+        """Read until the server exits. Raises BenchError if the exit was not requested."""
         output = self._process.stderr or self._process.stdout
-        assert output is not None, "the process prints to nobody"
+        assert output is not None, "the process has no output pipe"
         pending = b""
         async with output:
             async for chunk in output:
@@ -254,8 +253,8 @@ class ServerLog:
             raise BenchError(self.why_ended(status) + self.tail())
 
     def why_ended(self, status: int) -> str:
-        """Return the error message for a server that has ended by itself."""
+        """Return the error message for a server that exited unexpectedly."""
         return f"the server ended by itself with status {status}"
 
     def look_at(self, line: str) -> None:
-        """Called for each line, for subclasses."""
+        """Handle one line of output. Subclasses override this."""

@@ -1,6 +1,4 @@
-"""Blocking sockets in threads with Trio's cancellation, for loops that nothing must disturb. Includes the
-NATS handshake.
-"""
+"""Runs blocking socket loops in threads that Trio can cancel, and performs the NATS handshake."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ _CONNECT = {"verbose": False, "pedantic": False, "name": "liftbridge-bench", "la
 
 
 def connect(address: tuple[str, int]) -> socket.socket:
-    """Connect without delay of small packets. Raises OSError."""
+    """Open a TCP connection with TCP_NODELAY. Raises OSError."""
     connection = socket.create_connection(address, timeout=CONNECT_SECONDS)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection
@@ -30,7 +28,7 @@ def connect(address: tuple[str, int]) -> socket.socket:
 def connect_nats(
     address: tuple[str, int], subscription: str, headers: bool = False
 ) -> tuple[socket.socket, int]:
-    """Connect to a NATS server and subscribe. Returns the connection, and the largest payload there."""
+    """Connect to a NATS server and subscribe. Returns the connection, and the server's payload limit."""
     connection = connect(address)
     try:
         return connection, greet(connection, f"SUB {subscription}\r\n".encode(), headers=headers)
@@ -49,7 +47,7 @@ async def receive_in_thread(connection: socket.socket, receive: Callable[[], T])
     """Run `receive`, which reads from `connection`, in its own thread; return its result.
 
     When the caller is cancelled, the socket is shut down, so that `receive` sees its end and the thread is
-    never left behind. It is shut down after a success as well: one connection, one use.
+    never abandoned. The socket is also shut down after a success, so each connection is used once.
     """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_shut_down_at_end, connection)
@@ -75,8 +73,8 @@ async def _shut_down_at_end(connection: socket.socket) -> None:
 def greet(connection: socket.socket, more: bytes = b"", *, headers: bool = False) -> int:
     """Do the NATS handshake, send `more`, and wait until the server has processed it.
 
-    With `headers`, messages may have some, such as the status "no responders". Returns the largest payload
-    that the server accepts, in bytes. Raises ConnectionError if it is no NATS server, or refuses.
+    `headers` enables NATS headers and "no responders" statuses. Returns the largest payload that the server
+    accepts, in bytes. Raises ConnectionError if the peer is not a NATS server, or rejects the connection.
     """
     info = _line(connection)
     if not info.startswith(b"INFO "):

@@ -16,8 +16,8 @@ from liftbridge.proto import api_grpc, api_pb2
 CALL_SECONDS = 60.0
 
 
-class Streams:
-    """The part of the API that benchmarks use."""
+class StreamAdminClient:
+    """A client for the stream RPCs that benchmarks use."""
 
     def __init__(self, api: api_grpc.APIStub) -> None:
         self.api = api
@@ -52,7 +52,7 @@ class Streams:
 
 
 @asynccontextmanager
-async def connect(server: ServerUnderTest) -> AsyncIterator[Streams]:
+async def connect(server: ServerUnderTest) -> AsyncIterator[StreamAdminClient]:
     """Connect to the server's API for the block. Raises BenchError if it cannot be reached."""
     host, port = server.grpc
     async with AsyncExitStack() as stack:
@@ -60,4 +60,4 @@ async def connect(server: ServerUnderTest) -> AsyncIterator[Streams]:
             channel = await stack.enter_async_context(purerpc.insecure_channel(host, port))
         except OSError as error:
             raise BenchError(f"no server answers at {host}:{port}: {error}") from error
-        yield Streams(api_grpc.APIStub(channel))  # type: ignore[no-untyped-call]
+        yield StreamAdminClient(api_grpc.APIStub(channel))  # type: ignore[no-untyped-call]

@@ -23,13 +23,13 @@ Publisher: TypeAlias = NatsPublisher | GrpcPublisher
 
 @dataclass(frozen=True)
 class Load:
-    """The messages that publishers send.
+    """The parameters of a publishing workload.
 
     Attributes:
-        messages: the number of all messages.
+        messages: the total over all publishers.
         size: bytes in a value.
         publishers: the number of connections that share the messages.
-        window: messages without an ack at a time on a connection; 1 is synchronous.
+        window: the maximum number of unacked messages on a connection; 1 is synchronous.
         via: "nats"; "grpc", the unary call with a window of 1; "async", which is never unary; "plain" for
             NATS without envelopes and acks.
         policy: ack policy: "leader", "all", "none".
@@ -60,22 +60,22 @@ class Load:
         """Return the same load with fewer messages, for a warm-up."""
         return replace(self, messages=max(1, min(messages, self.messages)))
 
-    def shares(self) -> list[Share]:
-        """Return the share of each publisher. They take turns, each a little later than the one before."""
+    def shares(self) -> list[PublisherShare]:
+        """Divide the load among the publishers, and stagger their send times evenly."""
         count = min(self.publishers, self.messages)
-        shares: list[Share] = []
+        shares: list[PublisherShare] = []
         first = 0
         for number in range(count):
             messages = self.messages // count + (number < self.messages % count)
             interval = 1e9 * count / self.rate if self.rate else 0.0
-            shares.append(Share(messages, first, interval, int(interval * number / count)))
+            shares.append(PublisherShare(messages, first, interval, int(interval * number / count)))
             first += messages
         return shares
 
 
 @dataclass(frozen=True)
-class Share:
-    """The share of one publisher in a `Load`, with serial numbers from `first_serial`."""
+class PublisherShare:
+    """One publisher's share of a `Load`, with serial numbers from `first_serial`."""
 
     messages: int
     first_serial: int
@@ -100,7 +100,7 @@ class Received:
 class Subscriber(abc.ABC):
     """A connection for one subscription, whose messages `_load` counts.
 
-    With `stamped`, the number of messages whose values begin with a stamp, it measures latencies.
+    If `stamped` is not 0, that many messages begin with a timestamp, and their latencies are measured.
     """
 
     def __init__(
@@ -138,7 +138,7 @@ class Subscriber(abc.ABC):
 
     @abc.abstractmethod
     def _receive(self, stream: str, messages: int, *, new: bool) -> Received:
-        """Do it in a thread of its own. This ends early when the socket is shut down."""
+        """Receive the messages, in a dedicated thread. Returns early if the socket is shut down."""
 
     def _check_stamps(self, messages: int) -> None:
         stamped = self._counter.stamps.total
@@ -163,7 +163,7 @@ class Target(abc.ABC):
         """Return how many messages of a stream are committed and stored."""
 
     @abc.abstractmethod
-    def publisher(self, stream: str, load: Load, share: Share) -> tuple[socket.socket, Publisher]:
+    def publisher(self, stream: str, load: Load, share: PublisherShare) -> tuple[socket.socket, Publisher]:
         """Connect a publisher. This blocks for a moment. Raises BenchError and OSError."""
 
     @abc.abstractmethod
@@ -178,7 +178,7 @@ def nats_publisher(
     address: tuple[str, int],
     template: Template,
     load: Load,
-    share: Share,
+    share: PublisherShare,
     *,
     size: int,
     inbox: str,

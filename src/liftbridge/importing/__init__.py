@@ -2,13 +2,13 @@
 
     bolt.py        reads BoltDB files
     raft_files.py  reads the Raft log and the snapshots of the original server
-    streams.py     its streams, as that log describes them
-    source.py      its data directories
+    streams.py     reconstructs its streams from the Raft log
+    source.py      opens its data directories
     messages.py    copies the messages of a partition
-    values.py      decrypts them
+    values.py      decrypts message values
     metadata.py    creates the metadata of the new cluster
-    unfinished.py  remembers how far an import is
-    importer.py    does it all
+    unfinished.py  stores the progress of an import
+    importer.py    runs the whole import
 
 Invariant: nothing is written to a data directory of the original server.
 """

@@ -1,20 +1,19 @@
 """Reads BoltDB files, in which the original server keeps its Raft log.
 
 BoltDB stores buckets of sorted keys in a B+ tree of pages. This reader finds a bucket and yields its items in
-order. It knows no more than that needs. Integers are little-endian, as on the machines that the original runs
-on:
+order. It implements nothing else. Integers are little-endian, as on the machines that the original runs on:
 
     page       u64 number, u16 kind, u16 number of elements, u32 number of further pages, elements
     meta page  u32 magic, u32 version, u32 page size, u32 flags, u64 page of the root bucket, u64 sequence,
                u64 free list, u64 number of pages, u64 transaction, u64 FNV-1a of everything before
     branch     u32 position of the key, u32 its length, u64 page of the child
-    leaf       u32 flags, u32 position of the key, u32 its length, u32 length of the value behind it
+    leaf       u32 flags, u32 position of the key, u32 its length, u32 length of the value after it
 
-The pages 0 and 1 are meta pages. The valid one with the later transaction counts. The value of a bucket is
-u64 page of its root and u64 sequence; a small bucket has page 0, and its only page follows in the value.
+The pages 0 and 1 are meta pages. The valid one with the later transaction is current. The value of a bucket
+is u64 page of its root and u64 sequence; a small bucket has page 0, and its only page follows in the value.
 Positions are relative to the element.
 
-Invariants: no byte is used before its bounds are checked. Any content ends in items or in a BoltError.
+Invariants: no byte is used before its bounds are checked. Arbitrary content yields items or raises BoltError.
 """
 
 from __future__ import annotations
@@ -38,22 +37,21 @@ class BoltError(ValueError):
     """The bytes are not a usable BoltDB file. The text has the reason."""
 
 
-class _Page(NamedTuple):
+class _BoltPage(NamedTuple):
     kind: int
     number: int  # of elements
     data: memoryview  # with the header of the page
 
 
 class BoltFile:
-    """The content of a BoltDB file that nobody writes to. Raises BoltError."""
+    """A reader of a BoltDB file that is not being written. Its methods raise BoltError."""
 
     def __init__(self, data: memoryview) -> None:
         self._data = data
         self._page_size, self._root = _newest_meta(data)
 
     def items(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values of a bucket in order. Raises BoltError, also if there is no such
-        bucket."""
+        """Yield the keys and values of a bucket in order. Raises BoltError, even for a missing bucket."""
         elements = self._walk(self._page(self._root))
         value = next((value for flags, key, value in elements if key == bucket and flags & _IS_BUCKET), None)
         if value is None:
@@ -65,7 +63,7 @@ class BoltFile:
         for _, key, content in self._walk(page):
             yield bytes(key), bytes(content)
 
-    def _walk(self, page: _Page) -> Iterator[tuple[int, memoryview, memoryview]]:
+    def _walk(self, page: _BoltPage) -> Iterator[tuple[int, memoryview, memoryview]]:
         """Yield flags, key and value of all leaf elements below a page."""
         waiting: list[int] = []
         for _ in range(len(self._data) // self._page_size):
@@ -80,7 +78,7 @@ class BoltFile:
             page = self._page(waiting.pop())
         raise BoltError("its tree has more pages than the file")
 
-    def _page(self, number: int) -> _Page:
+    def _page(self, number: int) -> _BoltPage:
         start = number * self._page_size
         if number < 2 or start + _PAGE.size > len(self._data):
             raise BoltError(f"there is no page {number}")
@@ -91,21 +89,21 @@ class BoltFile:
         return _parse_page(self._data[start:end])
 
 
-def _parse_page(data: memoryview) -> _Page:
+def _parse_page(data: memoryview) -> _BoltPage:
     if len(data) < _PAGE.size:
         raise BoltError("a page is incomplete")
     _, kind, count, _ = _PAGE.unpack_from(data)
-    return _Page(kind, count, data)
+    return _BoltPage(kind, count, data)
 
 
-def _children(page: _Page) -> list[int]:
+def _children(page: _BoltPage) -> list[int]:
     end = _PAGE.size + page.number * _BRANCH.size
     if end > len(page.data):
         raise BoltError("a branch page has more elements than room")
     return [child for _, _, child in _BRANCH.iter_unpack(page.data[_PAGE.size : end])]
 
 
-def _leaves(page: _Page) -> Iterator[tuple[int, memoryview, memoryview]]:
+def _leaves(page: _BoltPage) -> Iterator[tuple[int, memoryview, memoryview]]:
     data = page.data
     if _PAGE.size + page.number * _LEAF.size > len(data):
         raise BoltError("a leaf page has more elements than room")
@@ -143,7 +141,6 @@ def _meta(data: memoryview, start: int) -> tuple[int, int, int] | None:
 
 
 def _fnv1a(data: memoryview) -> int:
-    """The 64-bit FNV-1a hash."""
     value = 0xCBF29CE484222325
     for byte in data:
         value = (value ^ byte) * 0x100000001B3 % (1 << 64)

@@ -1,7 +1,7 @@
-"""The error of an import."""
+"""The exception that an import raises."""
 
 from __future__ import annotations
 
 
 class ImportingError(Exception):
-    """The data cannot be imported. The text has the reason, the place and the remedy."""
+    """The data cannot be imported. The message names the cause, the location and the remedy."""

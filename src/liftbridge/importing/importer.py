@@ -1,12 +1,13 @@
 """Imports data directories of the original Liftbridge server into a new data directory of this one.
 
-The order makes an interruption harmless: logs first, then their check, then the metadata, and last the end
-of the file `import`. Until then no server starts on the new directory, and the same command continues.
+The order of the steps makes an interruption harmless: copy the logs, verify them, write the metadata, and
+finally delete the file `import`. Until then no server starts on the new directory, and repeating the command
+resumes the import.
 
-Of a partition with several replicas among the directories, the leader's is copied, else one that was in
-sync. Every one of these has all committed messages.
+If the directories contain several replicas of a partition, the leader's is copied, or else an in-sync
+replica. Each of those has all committed messages.
 
-Invariant: an import that ends has checked every log that it has written, and each has as many messages as the
+Invariant: a completed import has verified every log that it wrote, and each has as many messages as the
 original.
 """
 
@@ -29,11 +30,11 @@ from liftbridge.broker.datadir.replica_files import ReplicaFiles
 from liftbridge.core.metadata.model import Stream
 from liftbridge.importing.errors import ImportingError
 from liftbridge.importing.messages import FRAME_BYTES, PartitionCopy, count_messages
-from liftbridge.importing.metadata import Own, is_usable, new_state, write_metadata
-from liftbridge.importing.source import Source, SourceSegment
+from liftbridge.importing.metadata import ImportingServer, is_usable, new_state, write_metadata
+from liftbridge.importing.source import OriginalDataDirectory, SourceSegment
 from liftbridge.importing.streams import OriginalStreams
-from liftbridge.importing.unfinished import Copied, Unfinished
-from liftbridge.importing.values import Values, seems_encrypted
+from liftbridge.importing.unfinished import ImportProgress, PartitionProgress
+from liftbridge.importing.values import ValueDecryptor, seems_encrypted
 from liftbridge.log import Log, LogOptions
 from liftbridge.log.encryption_keys import VARIABLE
 from liftbridge.proto import original_pb2 as original
@@ -41,8 +42,7 @@ from liftbridge.proto import original_pb2 as original
 
 @dataclass(frozen=True)
 class Report:
-    """Gets the progress of an import: lines of text, and the bytes that are copied and those that there
-    are."""
+    """The callbacks of an import: `note` gets lines of text, `progress` the copied and the total bytes."""
 
     note: Callable[[str], None]
     progress: Callable[[int, int], None]
@@ -50,12 +50,12 @@ class Report:
 
 @dataclass
 class Imported:
-    """What was imported.
+    """The totals of a completed import.
 
     Attributes:
-        streams, partitions, messages: how many. The server's own streams count, too.
-        damaged: damaged places that were left out.
-        altered: subjects and header names that were no text.
+        streams, partitions, messages: counts, including the server's internal streams.
+        damaged: the number of damaged ranges that were skipped.
+        altered: the number of subjects and header names that were changed because they were not valid text.
     """
 
     streams: int = 0
@@ -66,8 +66,8 @@ class Imported:
 
 
 @dataclass(frozen=True)
-class _Job:
-    """A partition to copy."""
+class _PartitionCopyJob:
+    """The source files and log options for copying one partition."""
 
     stream: Stream
     partition: int
@@ -94,7 +94,7 @@ class Importer:
         self._target = config.data_dir
         self._report = report
         self._skip_missing = skip_missing
-        self._values = Values(config.keyring)
+        self._values = ValueDecryptor(config.keyring)
         self._files = ReplicaFiles(config.data_dir / "streams", "")
 
     def run(self, directories: Sequence[Path]) -> Imported:
@@ -106,7 +106,7 @@ class Importer:
         with ExitStack() as opened:
             sources = []
             for path in directories:
-                sources.append(Source.open(path))
+                sources.append(OriginalDataDirectory.open(path))
                 opened.callback(sources[-1].close)
             newest = max(sources, key=lambda source: source.metadata.last).metadata
             streams = OriginalStreams.of(newest)
@@ -115,8 +115,8 @@ class Importer:
             server_id = before if is_usable(before) else self._config.clustering.server_id
             data = DataDirectory.open(self._target, server_id)
             opened.callback(data.close)
-            unfinished = Unfinished.open(self._target, _origin(newest.last, copies))
-            own = Own(data.server_id, before)
+            unfinished = ImportProgress.open(self._target, _origin(newest.last, copies))
+            own = ImportingServer(data.server_id, before)
             state = new_state(streams, newest.last[1], own, unfinished.cluster_id, self._config)
             self._files.prepare()
             jobs = [
@@ -125,7 +125,7 @@ class Importer:
             ]
             imported = self._copy_all(jobs, unfinished)
             imported.streams = len(streams.by_name)
-            # What an interrupted end has left is written again.
+            # Discard any partial metadata from an interrupted import.
             shutil.rmtree(self._target / METADATA_DIRECTORY, ignore_errors=True)
             write_metadata(data, state, unfinished.cluster_id, unfinished.node_id)
             unfinished.end()
@@ -137,12 +137,12 @@ class Importer:
             source = path.resolve()
             if source == target or source in target.parents or target in source.parents:
                 raise ImportingError(
-                    f"{self._target} and {path} are not apart; name a new directory with --data-dir, outside "
+                    f"{self._target} and {path} overlap; name a new directory with --data-dir, outside "
                     "of the original's"
                 )
         if not target.is_dir() or (target / IMPORT_FILE).exists():
             return
-        # A start that was interrupted at once has left these two.
+        # An import that was interrupted right at its start leaves only these two files.
         others = {each.name for each in target.iterdir()} - {LOCK_FILE, STATE_FILE}
         if others:
             raise ImportingError(
@@ -152,7 +152,7 @@ class Importer:
     # ---- which copies ----
 
     def _choose(
-        self, streams: OriginalStreams, sources: Sequence[Source]
+        self, streams: OriginalStreams, sources: Sequence[OriginalDataDirectory]
     ) -> dict[tuple[str, int], tuple[SourceSegment, ...]]:
         """Return the files of the best replica of each partition. Raises ImportingError if there is none."""
         known = {name.partition("/")[0] for name in streams.by_name}
@@ -177,9 +177,9 @@ class Importer:
         return copies
 
     def _best(
-        self, stream: str, partition: original.OriginalPartition, sources: Sequence[Source]
+        self, stream: str, partition: original.OriginalPartition, sources: Sequence[OriginalDataDirectory]
     ) -> Sequence[SourceSegment]:
-        def rank(source: Source) -> int:
+        def rank(source: OriginalDataDirectory) -> int:
             return 2 * (source.server_id == partition.leader) + (source.server_id in partition.isr)
 
         for source in sorted(sources, key=rank, reverse=True):
@@ -194,11 +194,11 @@ class Importer:
 
     # ---- copying ----
 
-    def _copy_all(self, jobs: Sequence[_Job], unfinished: Unfinished) -> Imported:
+    def _copy_all(self, jobs: Sequence[_PartitionCopyJob], unfinished: ImportProgress) -> Imported:
         imported = Imported(partitions=len(jobs))
         total, done = sum(job.size for job in jobs), 0
         for job in jobs:
-            copied = unfinished.partitions.get(job.name) or Copied()
+            copied = unfinished.partitions.get(job.name) or PartitionProgress()
             if not copied.ended:
                 for state in self._copy(job, copied, imported):
                     copied = state
@@ -211,8 +211,10 @@ class Importer:
             self._report.progress(done, total)
         return imported
 
-    def _copy(self, job: _Job, before: Copied, imported: Imported) -> Iterator[Copied]:
-        """Copy and check a partition. Yields how far it is."""
+    def _copy(
+        self, job: _PartitionCopyJob, before: PartitionProgress, imported: Imported
+    ) -> Iterator[PartitionProgress]:
+        """Copy and verify a partition, and yield its progress at intervals."""
         stream, number = job.stream, job.partition
         directory = self._files.directory(stream.stream_id, number)
         log = Log.open(
@@ -228,7 +230,7 @@ class Importer:
         copy = PartitionCopy(job.segments, log, epoch, decrypt, self._report.note)
         try:
             for segments in copy.run(before.segments, before.messages):
-                yield Copied(segments, copy.count, before.damaged + copy.damaged)
+                yield PartitionProgress(segments, copy.count, before.damaged + copy.damaged)
         finally:
             log.close()
         imported.altered += copy.altered
@@ -238,12 +240,12 @@ class Importer:
                 f"partition {number} of stream {stream.name} has {copy.count} messages in the original and "
                 f"{stored} in {directory}; this is a defect of liftbridge: please report it"
             )
-        yield Copied(len(job.segments), copy.count, before.damaged + copy.damaged, ended=True)
+        yield PartitionProgress(len(job.segments), copy.count, before.damaged + copy.damaged, ended=True)
 
     # ---- encryption ----
 
-    def _job(self, stream: Stream, partition: int, segments: tuple[SourceSegment, ...]) -> _Job:
-        """What was encrypted stays encrypted. Raises ImportingError if that needs a key."""
+    def _job(self, stream: Stream, partition: int, segments: tuple[SourceSegment, ...]) -> _PartitionCopyJob:
+        """Plan the copy of a partition, keeping any encryption. Raises ImportingError without its key."""
         options = partition_settings(self._config, stream).log
         if options.encryption and self._config.keyring is None:
             raise ImportingError(
@@ -251,11 +253,13 @@ class Importer:
                 f"run the command again ({self._config.keyring_problem})"
             )
         encryption = options.encryption or self._is_encrypted(stream, segments)
-        return _Job(stream, partition, segments, replace(options, encryption=encryption))
+        return _PartitionCopyJob(stream, partition, segments, replace(options, encryption=encryption))
 
     def _is_encrypted(self, stream: Stream, segments: Sequence[SourceSegment]) -> bool:
-        """Whether the values of a stream without the setting are encrypted. The original had the setting
-        `streams.encryption` for all of them, too."""
+        """Return whether a stream's values are encrypted although the stream has no such setting.
+
+        The original server also had a global setting, `streams.encryption`.
+        """
         value = _first_value(segments)
         if self._values.opens(value):
             return True
@@ -269,15 +273,15 @@ class Importer:
 
 
 def _shown(names: Sequence[str]) -> str:
-    """The first names of a list that may be long."""
+    """Join the first ten of a list of names for a message."""
     return ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")
 
 
 def _first_value(segments: Sequence[SourceSegment]) -> bytes:
-    """The value of the first message, b"" if there is none."""
+    """Return the value of the first message, or b"" if there is none."""
     values = [b""]
 
-    def look(value: bytes) -> bytes:
+    def capture(value: bytes) -> bytes:
         values.append(value)
         return value
 
@@ -288,13 +292,13 @@ def _first_value(segments: Sequence[SourceSegment]) -> bytes:
             if frame and length <= MAX_BATCH_BYTES:
                 # A value that is damaged is reported when it is copied.
                 data = frame + file.read(length)
-                OriginalMessages(look).take(BatchBuilder(), data, 0, 0, MAX_BATCH_BYTES)
+                OriginalMessages(capture).take(BatchBuilder(), data, 0, 0, MAX_BATCH_BYTES)
                 break
     return values[-1]
 
 
 def _origin(last: tuple[int, int], copies: dict[tuple[str, int], tuple[SourceSegment, ...]]) -> str:
-    """Identify what is imported: an interrupted import cannot go on with other files."""
+    """Return a fingerprint of the source files, so that an import cannot resume with different ones."""
     parts = [repr(last)]
     for segments in copies.values():
         for segment in segments:

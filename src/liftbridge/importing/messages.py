@@ -1,10 +1,10 @@
 """Copies the messages of a partition of the original server into a log of ours.
 
 Offsets, timestamps, keys, values and headers stay the same. Offsets that the original has compacted away
-stay free.
+remain gaps.
 
-Damage costs the damaged messages only. Their offsets stay free, too, and each place is reported. After a
-power failure the last file may end within a message; this one was never acked, and is reported as well.
+Only damaged messages are lost. Their offsets become gaps too, and each damaged range is reported. After a
+power failure the last file may end within a message; that message was never acked, and is reported as well.
 
 An interrupted copy continues at the end of the log that it has written. Messages that are there already are
 counted again, not compared.
@@ -22,25 +22,25 @@ from liftbridge._log import BatchBuilder, OriginalMessages
 from liftbridge.importing.errors import ImportingError
 from liftbridge.importing.source import SourceSegment
 from liftbridge.log import Log
-from liftbridge.log.segments import Before, PlainBodies, open_segment, scan_through
+from liftbridge.log.segments import PlainBodies, PrecedingBatch, open_segment, scan_through
 
 WINDOW_BYTES = 4 << 20
 BATCH_BYTES = 256 << 10
 SYNC_BYTES = 64 << 20
 
 FRAME_BYTES = 28  # bytes in front of a message
-_FILE_OFFSETS = (1 << 31) - 1  # most of a file of the original, and most that a batch can leave out
+_FILE_OFFSETS = (1 << 31) - 1  # most offsets in an original file, and in a gap within a batch
 _MOST_LEFT_OUT = (1 << 32) - 1
 
 
 class PartitionCopy:
-    """Copies a partition. Call `run` once.
+    """The copy operation for one partition. Call `run` once.
 
     Arguments:
         segments: the files of the original, in order.
         log: the log to write, which may have a part of the messages.
         decrypt: returns the plain form of a value. None if the partition is not encrypted.
-        report: called with a line of text for each damaged place. `damaged` counts them.
+        report: called with a line of text for each damaged range. `damaged` counts those ranges.
     """
 
     def __init__(
@@ -61,19 +61,19 @@ class PartitionCopy:
 
     @property
     def count(self) -> int:
-        """How many messages the original had, as far as they were read."""
+        """The number of source messages read so far."""
         return self._messages.count
 
     @property
     def altered(self) -> int:
-        """How many names had to be changed, as they were no text."""
+        """The number of names that were changed because they were not valid text."""
         return self._messages.altered
 
     def run(self, first: int = 0, count: int = 0) -> Iterator[int]:
         """Copy all messages; everything is on disk at the end.
 
-        Continues with the segment `first`; those before it have `count` messages. Yields the number of a
-        segment when all before it is on disk, now and then. Raises ImportingError, LogError, OSError.
+        Resumes at segment number `first`; the earlier segments held `count` messages. Periodically yields the
+        number of a segment before which everything is on disk. Raises ImportingError, LogError, OSError.
         """
         log, messages = self._log, self._messages
         if not self._segments:
@@ -89,13 +89,13 @@ class PartitionCopy:
                 yield number
                 noted = 0
             noted += self._copy_segment(segment)
-        # An empty last file tells which offset comes next.
+        # The name of an empty last file determines the next offset.
         following = max(messages.last_offset + 1, self._segments[-1].base_offset)
         self._leave_out(following, self._segments[-1])
         log.writer.sync()
 
     def _leave_out(self, following: int, segment: SourceSegment) -> None:
-        """Continue with the offset `following`, if the log ends before it."""
+        """Append a gap up to the offset `following`, if the log ends before it."""
         missing = following - self._log.next_offset
         if missing > _MOST_LEFT_OUT:
             raise ImportingError(
@@ -130,8 +130,7 @@ class PartitionCopy:
             return size
 
     def _copy_window(self, segment: SourceSegment, position: int, data: bytes) -> tuple[int, str]:
-        """Copy the whole messages at the beginning of `data`. Returns how many bytes they take, and what is
-        wrong behind them, or ""."""
+        """Copy the complete messages at the start of `data`. Return their size and any problem, or ""."""
         log, builder, at = self._log, self._builder, 0
         while True:
             count = self._messages.count
@@ -151,7 +150,7 @@ class PartitionCopy:
                 return at, problem
 
     def _after_damage(self, segment: SourceSegment, position: int, size: int, problem: str) -> int:
-        """Report a damaged place, and return where the next message may begin."""
+        """Report a damaged range, and return the position at which the next message may begin."""
         following = segment.position_after(position)
         if following is None or following > size:
             following = size
@@ -170,7 +169,7 @@ def count_messages(directory: Path) -> int:
     """
     count = 0
     for path in sorted(directory.glob("*.log")):
-        segment, _ = open_segment(path, os.O_RDONLY, PlainBodies(), Before())
+        segment, _ = open_segment(path, os.O_RDONLY, PlainBodies(), PrecedingBatch())
         problem = scan_through(segment, os.fstat(segment.fileno()).st_size)
         if problem or segment.holes:
             raise ImportingError(

@@ -1,14 +1,15 @@
 """Creates the metadata of the new cluster: the streams of the original, with their replicas and settings.
 
 The new cluster has one server, which has all partitions. It has the id of the original server whose
-directory came first. The other servers that had replicas are known as stopped, and keep their places.
-Started with their old ids and empty data directories, they join and copy their replicas.
+directory came first. The other servers that had replicas are registered as stopped, and keep their
+assignments. When they are started with their old ids and empty data directories, they join and copy their
+replicas.
 
 The operations get the indices after the last one of the original. So epochs of consumer groups and ids of
-activity events go on increasing.
+activity events keep increasing.
 
-Invariant: UUIDs and epochs follow from the cluster UUID and the original metadata, so an interrupted import
-that is run again meets its own files.
+Invariant: UUIDs and epochs are derived from the cluster UUID and the original metadata, so a resumed import
+finds the files that it wrote before.
 """
 
 from __future__ import annotations
@@ -55,18 +56,20 @@ _FLAGS = frozenset(
 _INTERNAL = {ACTIVITY_STREAM: ACTIVITY_SETTINGS, CURSORS_STREAM: CURSORS_SETTINGS}
 
 
-class Own(NamedTuple):
-    """The server that gets the data: its id, and its id at the original."""
+class ImportingServer(NamedTuple):
+    """The ids of the server that receives the data: its new id, and its id in the original cluster."""
 
     id: str
     before: str
 
 
 def new_state(
-    streams: OriginalStreams, last_index: int, own: Own, cluster_id: uuid.UUID, config: Config
+    streams: OriginalStreams, last_index: int, own: ImportingServer, cluster_id: uuid.UUID, config: Config
 ) -> ClusterState:
-    """Return the state of the new cluster. `last_index` is that of the last operation of the original, and
-    `own` the server that gets all partitions. Raises ImportingError."""
+    """Build the metadata state of the new cluster, in which `own` leads all partitions.
+
+    `last_index` is the Raft index of the original's last operation. Raises ImportingError.
+    """
     state = ClusterState()
     operations = enumerate(_operations(streams, own, cluster_id, config), last_index + 1)
     try:
@@ -78,7 +81,7 @@ def new_state(
 
 
 def _operations(
-    streams: OriginalStreams, own: Own, cluster_id: uuid.UUID, config: Config
+    streams: OriginalStreams, own: ImportingServer, cluster_id: uuid.UUID, config: Config
 ) -> Iterator[Operation]:
     replicas = {
         each for stream in streams.by_name.values() for part in stream.partitions for each in part.replicas
@@ -114,19 +117,19 @@ def _operations(
             yield SetStreamReadonly(stream.name, stream_id, readonly, True, now)
 
 
-def _placement(partition: original.OriginalPartition, own: Own) -> Placement:
-    """As many replicas as there were, with the new server first."""
+def _placement(partition: original.OriginalPartition, own: ImportingServer) -> Placement:
+    """Return a placement with the original number of replicas, and with the new server first."""
     others = _others(partition.replicas, own)
     return Placement((own.id, *others[: max(len(partition.replicas), 1) - 1]), own.id)
 
 
-def _others(replicas: Iterable[str], own: Own) -> list[str]:
-    """The other servers that can return under their ids."""
+def _others(replicas: Iterable[str], own: ImportingServer) -> list[str]:
+    """Return the other servers that can rejoin under their old ids."""
     return [each for each in replicas if each not in (own.id, own.before) and is_usable(each)]
 
 
 def is_usable(server_id: str) -> bool:
-    """Whether a server can have the id. The original also has ids with dots and blanks."""
+    """Return whether a server id is valid here. The original also allows dots and spaces in ids."""
     try:
         check_server_id(server_id)
     except DataDirectoryError:
@@ -135,7 +138,7 @@ def is_usable(server_id: str) -> bool:
 
 
 def _settings(settings: original.OriginalSettings) -> StreamSettings:
-    """The settings that a stream had itself. A negative number means no limit, as 0 does here."""
+    """Convert the settings that a stream had set explicitly. Negative values (no limit) become 0."""
     found: dict[str, Any] = {
         field.name: bool(number.value) if field.name in _FLAGS else max(0, number.value)
         for field, number in settings.ListFields()
@@ -144,8 +147,10 @@ def _settings(settings: original.OriginalSettings) -> StreamSettings:
 
 
 def write_metadata(data: DataDirectory, state: ClusterState, cluster_id: uuid.UUID, node_id: int) -> None:
-    """Make a directory with complete logs that of a server. Raises JournalError, DataDirectoryError,
-    OSError."""
+    """Write the metadata that turns a directory of imported logs into a server's data directory.
+
+    Raises JournalError, DataDirectoryError or OSError.
+    """
     directory = data.path / METADATA_DIRECTORY
     members = Members(voters=frozenset({node_id}))
     first = Entry(1, 1, EntryKind.MEMBERS, encode_members(members))

@@ -8,7 +8,8 @@ An entry is a MessagePack map with the keys Index, Term, Type and Data, among ot
 operations on the metadata.
 
 The log does not say which entries are committed. The server with the newest last entry can be elected, and
-then all of its entries are committed. So whoever has several logs must use the one with the greatest `last`.
+then all of its entries are committed. Given several logs, the caller must therefore use the one with the
+greatest `last`.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ _ECMA = 0xC96C5795D7870F42  # the reversed polynomial of the CRC-64 of ECMA-182
 _Value: TypeAlias = int | bytes | None
 
 
-class Metadata(NamedTuple):
-    """What a server stored about the cluster.
+class OriginalMetadata(NamedTuple):
+    """The Raft snapshot and log that one original server stored.
 
     Attributes:
-        last: term and index of the last entry. The greatest of a cluster is the newest.
+        last: term and index of the last entry. The server with the greatest value has the newest metadata.
         snapshot: an encoded OriginalSnapshot, or None.
         operations: encoded OriginalEntry messages after the snapshot, in order.
     """
@@ -49,15 +50,15 @@ class Metadata(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _Entry:
+class _RaftEntry:
     index: int
     term: int
     kind: int
     data: bytes
 
 
-def read_metadata(directory: Path) -> Metadata:
-    """Read the directory `raft` of an original server that does not run.
+def read_metadata(directory: Path) -> OriginalMetadata:
+    """Read the `raft` directory of a stopped original server.
 
     Raises ImportingError when files are missing or damaged, and OSError.
     """
@@ -78,13 +79,13 @@ def read_metadata(directory: Path) -> Metadata:
             operations.append(entry.data)
     if not last[1]:
         raise ImportingError(f"{directory} has no metadata: the server never belonged to a cluster")
-    return Metadata(last, state, operations)
+    return OriginalMetadata(last, state, operations)
 
 
 # ---- the log ----
 
 
-def _read_log(path: Path) -> Iterator[_Entry]:
+def _read_log(path: Path) -> Iterator[_RaftEntry]:
     with path.open("rb") as file:
         try:
             content = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
@@ -102,9 +103,9 @@ def _read_log(path: Path) -> Iterator[_Entry]:
         ) from error
 
 
-def _decode_entry(data: bytes) -> _Entry:
+def _decode_entry(data: bytes) -> _RaftEntry:
     """Decode a MessagePack map of simple values. Raises ValueError."""
-    reader = _MessagePack(data)
+    reader = _MessagePackReader(data)
     fields: dict[_Value, _Value] = {}
     for _ in range(reader.map_length()):
         name = reader.value()
@@ -114,11 +115,11 @@ def _decode_entry(data: bytes) -> _Entry:
     if not all(isinstance(number, int) for number in numbers) or not isinstance(content, bytes):
         raise ValueError("an entry of the Raft log lacks its index, term or type")
     index, term, kind = (int(number or 0) for number in numbers)
-    return _Entry(index, term, kind, content)
+    return _RaftEntry(index, term, kind, content)
 
 
-class _MessagePack:
-    """Reads the parts of MessagePack that entries have: maps, integers, texts and nil."""
+class _MessagePackReader:
+    """A reader for the subset of MessagePack in Raft entries: maps, integers, strings and nil."""
 
     # Type byte: number of bytes of the integer, or of the length in front of a text.
     _UNSIGNED: ClassVar[Mapping[int, int]] = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
@@ -182,7 +183,7 @@ def _newest_snapshot(directory: Path) -> tuple[int, int, bytes | None]:
                 meta = json.loads(path.read_bytes())
                 found.append((int(meta["Term"]), int(meta["Index"]), path.parent, meta))
             except (ValueError, KeyError, TypeError):
-                continue  # an older snapshot or the log may do; if not, entries are missing
+                continue  # fall back to an older snapshot or the log; a gap is reported later
     for term, index, path, meta in sorted(found, key=lambda each: each[:2], reverse=True):
         state = _read_state(path / "state.bin", meta)
         if state is not None:

@@ -6,8 +6,8 @@
       <first offset, 20 digits>.log        messages (native/log/original.pxi)
       <first offset, 20 digits>.index      for each message: i32 offset, i64 timestamp, i32 position, i32 size
 
-The original locks `raft/raft.db` as long as it runs. An open `Source` holds a shared lock on it, so the
-server cannot start meanwhile.
+The original locks `raft/raft.db` as long as it runs. An open `OriginalDataDirectory` holds a shared lock on
+it, so the server cannot start meanwhile.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import STATE_FILE
 from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.raft_files import LOG_FILE, RAFT_DIRECTORY, Metadata, read_metadata
+from liftbridge.importing.raft_files import LOG_FILE, RAFT_DIRECTORY, OriginalMetadata, read_metadata
 from liftbridge.proto import internal_pb2
 
 _SEGMENT = re.compile(r"([0-9]{20})\.log")
@@ -32,16 +32,17 @@ _INDEX_ENTRY = struct.Struct(">iqii")
 
 @dataclass(frozen=True)
 class SourceSegment:
-    """A log file. Its messages have offsets from `base_offset` on, and lower than `limit`, which is None
-    for the last file of a partition."""
+    """A log file of the original server, with offsets in [`base_offset`, `limit`).
+
+    `limit` is None for the last file of a partition.
+    """
 
     path: Path
     base_offset: int
     limit: int | None
 
     def position_after(self, position: int) -> int | None:
-        """Return where the first message after a position begins, as the index says. None if it does not
-        say."""
+        """Return the position of the first message after `position` according to the index, or None."""
         try:
             content = self.path.with_suffix(".index").read_bytes()
         except FileNotFoundError:
@@ -51,20 +52,20 @@ class SourceSegment:
         return min((each for each in positions if each > position), default=None)
 
 
-class Source:
-    """An open data directory, with what its server knew of the cluster. Close it when the import has ended.
+class OriginalDataDirectory:
+    """An open data directory of the original server, with its metadata. Close it after the import.
 
-    `server_id` is empty if it is lost.
+    `server_id` is empty if the file with the id is missing or damaged.
     """
 
-    def __init__(self, path: Path, server_id: str, metadata: Metadata, lock: int) -> None:
+    def __init__(self, path: Path, server_id: str, metadata: OriginalMetadata, lock: int) -> None:
         self.path = path
         self.server_id = server_id
         self.metadata = metadata
         self._lock = lock
 
     @classmethod
-    def open(cls, path: Path) -> Source:
+    def open(cls, path: Path) -> OriginalDataDirectory:
         """Open a directory. Raises ImportingError, also while its server runs, and OSError."""
         raft = path / RAFT_DIRECTORY
         try:
@@ -87,11 +88,11 @@ class Source:
             raise
 
     def close(self) -> None:
-        """Let the server start again."""
+        """Release the lock that keeps the original server from starting."""
         os.close(self._lock)
 
     def stream_names(self) -> set[str]:
-        """The names of the streams that have files. Of a name with slashes, it is the first part."""
+        """Return the names of the streams that have files. A name with slashes is cut at the first one."""
         directory = self.path / "streams"
         return {each.name for each in directory.iterdir()} if directory.is_dir() else set()
 

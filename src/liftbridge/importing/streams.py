@@ -1,4 +1,4 @@
-"""The streams of the original server: its last snapshot, changed by the operations after it.
+"""Reconstructs the streams of the original server from its last snapshot and the later operations.
 
 Members of consumer groups are left out. They have left while the server was stopped, and join again. The
 positions of groups are cursors, so they are in the stream `__cursors`.
@@ -12,24 +12,24 @@ from dataclasses import dataclass, field
 from google.protobuf.message import DecodeError
 
 from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.raft_files import Metadata
+from liftbridge.importing.raft_files import OriginalMetadata
 from liftbridge.proto import original_pb2 as original
 
 
 @dataclass
 class OriginalStreams:
-    """Streams by name.
+    """The streams of the original cluster.
 
     Attributes:
         by_name: each with its partitions in the order of their ids, from 0.
-        resume_all: names of those in which a publish resumes all paused partitions.
+        resume_all: the streams in which a publish resumes all paused partitions.
     """
 
     by_name: dict[str, original.OriginalStream] = field(default_factory=dict)
     resume_all: set[str] = field(default_factory=set)
 
     @classmethod
-    def of(cls, metadata: Metadata) -> OriginalStreams:
+    def of(cls, metadata: OriginalMetadata) -> OriginalStreams:
         """Return the streams that the metadata of a server describes. Raises ImportingError."""
         streams = cls()
         try:
@@ -103,7 +103,7 @@ class OriginalStreams:
         return partitions[number]
 
     def _chosen(self, change: original.OriginalPause) -> list[original.OriginalPartition]:
-        """The partitions that an operation names. None means all."""
+        """Return the partitions that an operation names, or all partitions if it names none."""
         numbers = change.partitions or range(len(self.by_name[change.stream].partitions))
         return [self._partition(change.stream, number) for number in numbers]
 

@@ -1,9 +1,9 @@
-"""Remembers how far an import is, in the file `import` of the new data directory.
+"""Stores the progress of an import in the file `import` of the new data directory.
 
 The file exists from the first step of an import until the new directory is complete. A server does not start
 on a directory that has it (broker/datadir/foreign_data.py).
 
-Invariant: what the file says of a partition is on disk. What it lacks is copied or checked again.
+Invariant: all progress that the file records is on disk. Anything else is copied or verified again.
 """
 
 from __future__ import annotations
@@ -24,9 +24,8 @@ _SAVE_SECONDS = 1.0
 
 
 @dataclass
-class Copied:
-    """How far a partition is copied: how many files of the original are done, how many messages and
-    damaged places these have, and whether the whole partition is done and checked."""
+class PartitionProgress:
+    """The progress of one partition: source files done, their messages and damaged ranges, and completion."""
 
     segments: int = 0
     messages: int = 0
@@ -35,8 +34,8 @@ class Copied:
 
 
 @dataclass
-class Unfinished:
-    """The state of an import.
+class ImportProgress:
+    """The stored progress of an import that has not finished.
 
     `origin` identifies the directories of the original and their content. `node_id` is the Raft node of the
     new server. `partitions` has stream UUID and partition id as keys, joined by a slash.
@@ -46,11 +45,11 @@ class Unfinished:
     origin: str
     cluster_id: uuid.UUID = field(default_factory=uuid.uuid4)
     node_id: int = field(default_factory=lambda: secrets.randbelow(2**64 - 1) + 1)
-    partitions: dict[str, Copied] = field(default_factory=dict)
+    partitions: dict[str, PartitionProgress] = field(default_factory=dict)
     _saved: float = 0.0
 
     @classmethod
-    def open(cls, directory: Path, origin: str) -> Unfinished:
+    def open(cls, directory: Path, origin: str) -> ImportProgress:
         """Continue the import into a directory, or begin one.
 
         Raises ImportingError if the import was begun from something else, and OSError.
@@ -74,18 +73,16 @@ class Unfinished:
                 f"{directory} has a part of an import from other directories, or they have changed since; "
                 "delete it and run the command again"
             )
-        partitions = {name: Copied(**copied) for name, copied in stored["partitions"].items()}
+        partitions = {name: PartitionProgress(**copied) for name, copied in stored["partitions"].items()}
         return cls(path, origin, uuid.UUID(stored["cluster_id"]), stored["node_id"], partitions)
 
-    def note(self, partition: str, copied: Copied) -> None:
-        """Remember how far a partition is. It is on disk after a second at most, or after the next call
-        then."""
+    def note(self, partition: str, copied: PartitionProgress) -> None:
+        """Record a partition's progress, and save the file unless it was saved within the last second."""
         self.partitions[partition] = copied
         if time.monotonic() >= self._saved + _SAVE_SECONDS:
             self.save()
 
     def save(self) -> None:
-        """Write the file. Raises OSError."""
         content = {
             "version": _VERSION,
             "origin": self.origin,
@@ -97,6 +94,6 @@ class Unfinished:
         self._saved = time.monotonic()
 
     def end(self) -> None:
-        """The directory is complete. Raises OSError."""
+        """Delete the progress file, which marks the directory as complete. Raises OSError."""
         self.path.unlink()
         sync_directory(self.path.parent)

@@ -1,8 +1,8 @@
 """Decrypts the values of encrypted streams of the original server.
 
-It encrypts values only, each by itself. An encrypted value has one byte with the length of a wrapped data
-key, this key, a nonce of 12 bytes, and the ciphertext with its tag (AES-256-GCM). The data key is wrapped
-with the master key by AES-KWP, as ours are. A server uses one data key until it stops.
+That server encrypts only values, each one separately. An encrypted value has one byte with the length of a
+wrapped data key, this key, a nonce of 12 bytes, and the ciphertext with its tag (AES-256-GCM). The data key
+is wrapped with the master key by AES-KWP, as ours are. A server uses one data key until it stops.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
 from liftbridge.importing.errors import ImportingError
 from liftbridge.log.encryption_keys import VARIABLE, Keyring
 
-_WRAPPED = 40  # bytes of a wrapped data key
-_NONCE = 12
-_LEAST = 1 + _WRAPPED + _NONCE + 16
-# Data keys that are remembered; the original has one for each run of a server.
-_KEPT = 1024
+_WRAPPED_KEY_BYTES = 40  # bytes of a wrapped data key
+_NONCE_BYTES = 12
+_MIN_ENCRYPTED_BYTES = 1 + _WRAPPED_KEY_BYTES + _NONCE_BYTES + 16
+# Maximum number of cached data keys. The original creates one each time a server starts.
+_MAX_CACHED_KEYS = 1024
 
 
-class Values:
-    """Decrypts values. Call it with a stored value.
+class ValueDecryptor:
+    """A callable that decrypts the stored values of the original server.
 
     `keyring` has the master keys. None if there are none; then every encrypted value is an error.
     """
@@ -32,28 +32,28 @@ class Values:
         self._ciphers: dict[bytes, AESGCM] = {}
 
     def __call__(self, value: bytes) -> bytes:
-        """Return the plain value. One that was stored before the encryption was switched on stays as it is.
+        """Return the plaintext. A value that was stored before encryption was enabled is returned unchanged.
 
         Raises ImportingError if no master key fits.
         """
         if not is_sealed(value):
             return value
-        wrapped = value[1 : 1 + _WRAPPED]
+        wrapped = value[1 : 1 + _WRAPPED_KEY_BYTES]
         cipher = self._ciphers.get(wrapped) or self._unwrap(wrapped)
         if cipher is None:
             raise ImportingError(
                 f"it is encrypted, and {VARIABLE} has another key or none; set it to the key of the original "
                 "server, and run the command again"
             )
-        nonce = 1 + _WRAPPED
+        nonce = 1 + _WRAPPED_KEY_BYTES
         try:
-            return cipher.decrypt(value[nonce : nonce + _NONCE], value[nonce + _NONCE :], None)
+            return cipher.decrypt(value[nonce : nonce + _NONCE_BYTES], value[nonce + _NONCE_BYTES :], None)
         except InvalidTag:
             raise ImportingError("its encrypted value is damaged; import a copy of the directory") from None
 
     def opens(self, value: bytes) -> bool:
-        """Whether the value is encrypted with one of the master keys."""
-        return is_sealed(value) and self._unwrap(value[1 : 1 + _WRAPPED]) is not None
+        """Return whether the value is encrypted under one of the master keys."""
+        return is_sealed(value) and self._unwrap(value[1 : 1 + _WRAPPED_KEY_BYTES]) is not None
 
     def _unwrap(self, wrapped: bytes) -> AESGCM | None:
         for master in self._masters:
@@ -61,7 +61,7 @@ class Values:
                 cipher = AESGCM(aes_key_unwrap_with_padding(master.secret, wrapped))
             except (InvalidUnwrap, ValueError):
                 continue
-            if len(self._ciphers) >= _KEPT:
+            if len(self._ciphers) >= _MAX_CACHED_KEYS:
                 self._ciphers.clear()
             self._ciphers[wrapped] = cipher
             return cipher
@@ -69,16 +69,16 @@ class Values:
 
 
 def is_sealed(value: bytes) -> bool:
-    """Whether a value has the form of an encrypted one. Text can have it, too."""
-    return len(value) >= _LEAST and value[0] == _WRAPPED
+    """Return whether a value has the layout of an encrypted one. Plain text can match by chance."""
+    return len(value) >= _MIN_ENCRYPTED_BYTES and value[0] == _WRAPPED_KEY_BYTES
 
 
 def seems_encrypted(value: bytes) -> bool:
-    """Whether a value is likely to be encrypted: a wrapped key is no text."""
+    """Return whether a value is probably encrypted, because its wrapped key is not valid UTF-8."""
     if not is_sealed(value):
         return False
     try:
-        value[1 : 1 + _WRAPPED].decode()
+        value[1 : 1 + _WRAPPED_KEY_BYTES].decode()
     except UnicodeDecodeError:
         return True
     return False

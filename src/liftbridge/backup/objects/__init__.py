@@ -1,9 +1,8 @@
-"""Incremental backups in object storage: S3, Google Cloud Storage, Azure. docs/operations/backup.md is the
-manual.
+"""Incremental backups in object storage: S3, Google Cloud Storage, Azure (docs/operations/backup.md).
 
 store.py        requests to the storage, and their errors
 manifest.py     the names and the contents of objects
-leases.py       tell others that a backup or a restore runs
+leases.py       announces a running backup or restore to other processes
 incremental.py  decides which messages are sent
 upload.py       a whole backup, up to its manifest
 pruning.py      deletes what no backup needs

@@ -1,7 +1,8 @@
-"""Reads streams for a backup in object storage, and sends the messages that the backup before it lacks.
+"""Reads streams for a backup in object storage, and uploads the messages that the previous backup lacks.
 
-Usually a partition has only grown. Then the old objects stay, without those that retention or a purge has
-emptied, and reading begins behind them. One message proves that: the last one of the old objects.
+Usually a partition has only grown. The old objects are then reused, except those that retention or a purge
+has emptied, and reading starts after them. Comparing the last message of the old objects is enough to confirm
+this case.
 
 Otherwise the whole partition is read and compared with the old objects, and those that differ are sent again:
 - It is compacted. A tombstone may have come and gone, and the old objects would bring its key back.
@@ -13,7 +14,8 @@ If messages have expired, the same is done from the first object that has one of
 
 Invariants:
 - Objects of another stream with the same name are never used.
-- Memory holds `UPLOADS` objects, the one that is being filled, and a few numbers for each of the others.
+- Memory holds `MAX_CONCURRENT_UPLOADS` objects, the one that is being filled, and a few numbers for each of
+  the others.
 
 Tests: tests/cli/test_object_backups.py.
 """
@@ -37,33 +39,34 @@ from liftbridge.backup.objects.manifest import (
     data_name,
     encode_messages,
 )
-from liftbridge.backup.objects.store import Listed, Store
+from liftbridge.backup.objects.store import ListedObject, Store
 from liftbridge.backup.reporting import Reporter
 from liftbridge.broker.stream_state.messages import checksum_of, expiry_of, offset_of, stored_form
 from liftbridge.proto import api_pb2, backup_pb2
 
 OBJECT_BYTES = 16 << 20
-"""Of messages before compression. An object ends with the block that reaches this."""
-UPLOADS = 4
+"""The target size of an object before compression. An object ends with the block that reaches it."""
+MAX_CONCURRENT_UPLOADS = 4
 
 
-class Uploads:
-    """Writes the objects of a backup, some at a time, unless they are among those `listed`.
+class ObjectUploader:
+    """A bounded pool of concurrent object uploads, which skips objects that are already `listed`.
 
-    Attributes:
-        messages: how many were sent.
+    `messages` counts the messages that were actually uploaded.
     """
 
-    def __init__(self, store: Store, number: int, listed: Mapping[str, Listed], tasks: trio.Nursery) -> None:
+    def __init__(
+        self, store: Store, number: int, listed: Mapping[str, ListedObject], tasks: trio.Nursery
+    ) -> None:
         self.messages = 0
         self._store = store
         self._number = number
         self._listed = listed
         self._tasks = tasks
-        self._room = trio.Semaphore(UPLOADS)
+        self._room = trio.Semaphore(MAX_CONCURRENT_UPLOADS)
 
     async def start(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
-        """Begin to send an object. `stored` gets its name and its size when it is sent."""
+        """Start uploading an object. `stored` gets its name and size when the upload completes."""
         await self._room.acquire()
         self._tasks.start_soon(self._upload, stored, blocks)
 
@@ -84,11 +87,14 @@ class Uploads:
         return name, len(data), missing
 
 
-class _Cutter:
-    """Cuts the messages of a partition into objects. They end where old ones do, so that equal ones stay."""
+class _ObjectSplitter:
+    """A splitter of a partition's messages into objects. It keeps old boundaries, to reuse equal objects."""
 
     def __init__(
-        self, partition: backup_pb2.StoredPartition, old: Iterable[backup_pb2.StoredObject], uploads: Uploads
+        self,
+        partition: backup_pb2.StoredPartition,
+        old: Iterable[backup_pb2.StoredObject],
+        uploads: ObjectUploader,
     ) -> None:
         self._partition = partition
         self._old = deque(old)
@@ -116,7 +122,7 @@ class _Cutter:
                 await self.cut()
                 self._old.popleft()
             messages = messages[count:]
-            # Blocks begin at other messages than they did, so an equal object may be full a block earlier.
+            # Block boundaries differ from the last backup's, so an unchanged object could fill up early.
             if self._size >= OBJECT_BYTES * (2 if self._old else 1):
                 await self.cut()
 
@@ -139,7 +145,7 @@ class _Cutter:
         self._size += sum(map(len, messages))
 
     async def cut(self) -> None:
-        """End the object that is being filled."""
+        """Finish the current object, and upload it unless the previous backup has an equal one."""
         if not self._blocks:
             return
         new, blocks = self._object, self._blocks
@@ -157,16 +163,18 @@ def _content(stored: backup_pb2.StoredObject) -> tuple[int, ...]:
 
 
 class IncrementalBackup(Export):
-    """Fills `manifest`, but for its summary. `base` is the backup before, which may be empty, and `usable`
-    has the objects that need not be sent again."""
+    """An export that uploads new objects and fills in `manifest`, except for its summary.
+
+    `base` is the previous backup, which may be empty. `usable` lists the objects that can be reused.
+    """
 
     def __init__(
         self,
         client: lc.Client,
         names: Sequence[str],
         base: Manifest,
-        usable: Mapping[str, Listed],
-        uploads: Uploads,
+        usable: Mapping[str, ListedObject],
+        uploads: ObjectUploader,
         reporter: Reporter,
     ) -> None:
         super().__init__(client, names, self._take, reporter)
@@ -174,12 +182,12 @@ class IncrementalBackup(Export):
         self._base = base
         self._usable = usable
         self._uploads = uploads
-        self._cutter: _Cutter | None = None
+        self._cutter: _ObjectSplitter | None = None
         self._compacted: dict[str, bool] = {}
 
     async def run(self) -> None:
         await super().run()
-        # The next backup can go on where the last one did that could read the partition.
+        # Keep the old objects of unreadable partitions, so that the next backup can continue from them.
         for name in self.manifest.streams:
             for number, old in self._old_partitions(name).items():
                 if number not in self.manifest.partitions.get(name, ()):
@@ -250,7 +258,7 @@ class IncrementalBackup(Export):
             start, usable = kept[-1].last_offset + 1 if kept else found.first_offset, objects[len(kept) :]
             advance(start - found.first_offset)
             found = replace(found, first_offset=start)
-        self._cutter = _Cutter(new, usable, self._uploads)
+        self._cutter = _ObjectSplitter(new, usable, self._uploads)
         await super()._write_partition(name, number, found, advance)
         await self._cutter.cut()
         new.next_offset = found.high_watermark + 1
@@ -258,7 +266,7 @@ class IncrementalBackup(Export):
     async def _continues(
         self, name: str, number: int, found: lc.PartitionContents, last: backup_pb2.StoredObject
     ) -> bool:
-        """Whether the offsets up to the end of an old object still mean the same messages."""
+        """Return whether the offsets up to the end of an old object still hold the same messages."""
         if last.last_offset > found.high_watermark:
             return False
         message = await self._message_at(name, number, last.last_offset)
@@ -267,12 +275,12 @@ class IncrementalBackup(Export):
         parsed = api_pb2.Message.FromString(message)
         if parsed.offset == last.last_offset:
             return zlib.crc32(stored_form(message)) == last.last_checksum
-        # That one has expired, or was erased or compacted. What replaces lost messages is newer than they.
+        # The last message has expired, or was erased or compacted. Replacements of lost ones would be newer.
         return parsed.timestamp <= last.newest_time
 
     async def _message_at(self, name: str, number: int, offset: int) -> bytes | None:
-        """The message at an offset, or else the nearest before it."""
-        for stop in (offset, None):  # without a stop, the server sends many that nobody reads
+        """Return the message at an offset, or else the nearest one before it."""
+        for stop in (offset, None):  # try a stop first, or the server sends needless messages
             try:
                 async with self._client.subscribe(
                     name, number, start=offset, stop=stop, reverse=True, resume=True, keep_paused=True

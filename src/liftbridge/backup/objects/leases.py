@@ -1,13 +1,13 @@
-"""Empty objects by which a backup or a restore tells others that it runs.
+"""Leases: empty objects with which a running backup or restore announces itself to other processes.
 
     leases/backup-<start in ns>-<random>     later backups do not begin
     leases/restore-<number>-<random>         `--keep` spares that backup
 
-Its owner writes a lease again and again. One that was not written for some time has expired, so a process
-that was killed blocks nobody for long. Only the clock of the storage measures that time.
+The owner renews a lease by rewriting it periodically. A lease that is not renewed expires, so a killed
+process blocks others only briefly. Expiry is measured by the storage's clock alone.
 
-Invariant: leases save work, and no backup depends on them. If they fail, the second backup loses at its
-manifest, or the restore fails with the name of the missing object.
+Invariant: leases only avoid wasted work; correctness does not depend on them. If they fail, the second backup
+fails when it creates its manifest, or the restore fails with the name of the missing object.
 
 Tests: tests/cli/test_object_backups.py.
 """
@@ -25,13 +25,13 @@ from liftbridge.backup.objects.store import Store, StoreError
 
 FOLDER = "leases"
 RENEW_SECONDS = 5.0
-SECONDS = {"backup": 20.0, "restore": 600.0}
-"""When leases expire. The next backup waits so long for a killed one. Nobody waits for a restore."""
+LEASE_SECONDS = {"backup": 20.0, "restore": 600.0}
+"""The lifetime of each kind of lease. A backup waits this long for a killed one, but never for a restore."""
 _NAME = re.compile(rf"{FOLDER}/(backup|restore)-([0-9]+)-[0-9a-f]{{16}}")
 
 
-class Seen(NamedTuple):
-    """The lease of somebody else."""
+class ForeignLease(NamedTuple):
+    """A lease that another process holds."""
 
     kind: str
     number: int
@@ -39,7 +39,7 @@ class Seen(NamedTuple):
     expired: bool
 
 
-class Lease:
+class StorageLease:
     """A lease of this process, from `take` to `release`."""
 
     def __init__(self, store: Store, kind: Literal["backup", "restore"], number: int) -> None:
@@ -49,13 +49,13 @@ class Lease:
         self._renewing = threading.Thread(target=self._renew, name="lease", daemon=True)
 
     def take(self) -> None:
-        """Raises StoreError."""
+        """Write the lease, and start renewing it in a thread. Raises StoreError."""
         self._store.put(self.name, b"")
         self._renewing.start()
 
     def _renew(self) -> None:
         while not self._released.wait(RENEW_SECONDS):
-            with suppress(StoreError):  # the work itself meets the same fault, and reports it
+            with suppress(StoreError):  # the backup or restore hits the same error, and reports it
                 self._store.put(self.name, b"")
 
     def release(self) -> None:
@@ -66,13 +66,15 @@ class Lease:
             with suppress(StoreError):  # it expires
                 self._store.delete([self.name], hasty=True)
 
-    def others(self) -> Mapping[str, Seen]:
-        """All other leases, by name. Raises StoreError."""
+    def others(self) -> Mapping[str, ForeignLease]:
+        """Return all other leases by name. Raises StoreError."""
         listed = self._store.list(FOLDER)
-        # This lease is among them, so the newest one is hardly older than the present.
+        # Our own lease was just renewed, so the newest write time approximates the storage's clock.
         now = max((each.written for each in listed.values()), default=0.0)
         return {
-            name: Seen(found[1], int(found[2]), each.written, now - each.written > SECONDS[found[1]])
+            name: ForeignLease(
+                found[1], int(found[2]), each.written, now - each.written > LEASE_SECONDS[found[1]]
+            )
             for name, each in listed.items()
             if name != self.name and (found := _NAME.fullmatch(name))
         }

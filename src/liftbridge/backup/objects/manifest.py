@@ -3,12 +3,13 @@
     backups/0000000007          the manifest of backup 7
     data/0000000007/<digest>    messages of one partition, which an attempt at backup 7 has sent
 
-Both have the blocks of a backup file (`backup/file_format.py`) behind a magic of their own. A manifest has
+Both have the blocks of a backup file (`backup/file_format.py`) after their own magic number. A manifest has
 `StoredPartition` in place of messages, and names all objects that its backup needs. So no backup depends on
-the manifest of another one. The digest lets an attempt use what an interrupted one has sent.
+the manifest of another one. The digest lets an attempt reuse the objects of an interrupted attempt.
 
 Invariants:
-- A backup exists when its manifest does. That is written last, and only if no other has its number.
+- A backup exists when its manifest does. The manifest is written last, and only if none with its number
+  exists.
 - No object is ever changed.
 - A manifest names only objects with its own number, and those that the manifest before it names.
 
@@ -45,18 +46,18 @@ def data_name(number: int, content: bytes) -> str:
 
 
 def backup_of(name: str) -> int | None:
-    """The number of the backup that has sent an object, None if the object is somebody else's."""
+    """Return the number of the backup that uploaded an object, or None if it is not a data object."""
     found = _DATA_NAME.fullmatch(name)
     return int(found[1]) if found else None
 
 
 def numbers(store: Store) -> list[int]:
-    """The backups that there are, the oldest first."""
+    """Return the numbers of the existing backups, oldest first."""
     return sorted(int(found[1]) for found in map(_MANIFEST_NAME.fullmatch, store.list(MANIFESTS)) if found)
 
 
 def summary(store: Store, number: int) -> backup_pb2.Summary:
-    """Read the beginning of a manifest. Raises MissingError and BackupFileError."""
+    """Read the summary at the start of a manifest. Raises MissingError and BackupFileError."""
     name = manifest_name(number)
     data = store.get(name, _SUMMARY_BYTES)
     return next(read_blocks(io.BytesIO(data), f"{store}/{name}", _MANIFEST_MAGIC)).summary
@@ -64,7 +65,7 @@ def summary(store: Store, number: int) -> backup_pb2.Summary:
 
 @dataclass
 class Manifest:
-    """All of a backup but its messages.
+    """The description of one backup: everything except its messages.
 
     Attributes:
         erased: by stream and partition, offsets that its objects may have and readers skip. It is not stored,
@@ -81,7 +82,7 @@ class Manifest:
 
     @classmethod
     def load(cls, store: Store, number: int) -> Manifest:
-        """Raises MissingError and BackupFileError."""
+        """Download and parse a manifest. Raises MissingError and BackupFileError."""
         manifest, name = cls(), manifest_name(number)
         for block in read_blocks(io.BytesIO(store.get(name)), f"{store}/{name}", _MANIFEST_MAGIC):
             manifest.add(block)
@@ -104,7 +105,7 @@ class Manifest:
             self.gaps = list(block.end.gaps)
 
     def beginning(self) -> Iterator[backup_pb2.Block]:
-        """The blocks that a file has before its messages."""
+        """Yield the blocks that precede the messages in a backup file."""
         yield backup_pb2.Block(header=self.header)
         for name, stream in self.streams.items():
             yield backup_pb2.Block(stream=stream)
@@ -129,7 +130,7 @@ class Manifest:
 
 
 def encode_messages(blocks: Iterable[backup_pb2.Block]) -> bytes:
-    """The content of an object with these blocks of messages."""
+    """Return the content of a data object that holds these blocks of messages."""
     return _encoded(_DATA_MAGIC, blocks, backup_pb2.End())
 
 
@@ -141,7 +142,9 @@ def decode_messages(store: Store, stored: backup_pb2.StoredObject) -> list[backu
     for block in blocks:
         checksum = checksum_of(block.messages.messages, checksum)
     if checksum != stored.checksum:
-        raise BackupFileError(f"{where} has other messages than its backup has sent; use another backup")
+        raise BackupFileError(
+            f"{where} does not contain the messages that its backup uploaded; use another backup"
+        )
     return blocks
 
 

@@ -1,12 +1,13 @@
 """`liftbridge backup --keep`: deletes old backups, and all objects that no other backup needs.
 
-Manifests go first. So whenever this is interrupted, every backup that is listed has its objects.
+Manifests are deleted first, so every listed backup still has its objects if pruning is interrupted.
 
-A backup that runs meanwhile is safe without a lock. Its own objects have a number above all manifests, or it
-has lost already. The others that it needs are named by the newest manifest, which always stays.
+A backup that runs meanwhile is safe without a lock. Its own objects have a number above all manifests, unless
+another backup has already overtaken it. The older objects that it needs are named by the newest manifest,
+which always stays.
 
-A restore takes its lease and then reads the manifest. This deletes the manifest and then looks at the leases
-again. So the restore finds no manifest, or its objects stay.
+A restore takes its lease and then reads the manifest. Pruning deletes the manifest and then checks the leases
+again. Either the restore finds no manifest, or its objects are kept.
 
 Invariant: only objects with the names of `manifest.py` and `leases.py` are deleted.
 
@@ -19,13 +20,13 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from liftbridge.backup.file_format import BackupFileError
-from liftbridge.backup.objects.leases import Lease, Seen
+from liftbridge.backup.objects.leases import ForeignLease, StorageLease
 from liftbridge.backup.objects.manifest import DATA, Manifest, backup_of, manifest_name, numbers, summary
-from liftbridge.backup.objects.store import MissingError, Store
+from liftbridge.backup.objects.store import ObjectMissingError, Store
 
 
-def prune(store: Store, lease: Lease, keep: int, note: Callable[[str], None]) -> list[int]:
-    """Keep so many complete backups. Returns the numbers of the deleted ones. Raises BackupError."""
+def prune(store: Store, lease: StorageLease, keep: int, note: Callable[[str], None]) -> list[int]:
+    """Delete all but `keep` complete backups, and return the deleted numbers. Raises BackupError."""
     existing = numbers(store)
     try:
         kept = _newest(store, existing, keep)
@@ -33,8 +34,8 @@ def prune(store: Store, lease: Lease, keep: int, note: Callable[[str], None]) ->
             note(f"backup {number} stays, because a restore reads it")
             kept.add(number)
         needed = {each.name for number in kept for each in Manifest.load(store, number).objects()}
-    except MissingError:
-        # A newer backup may need objects that only the missing manifest would have told of.
+    except ObjectMissingError:
+        # A newer backup may need objects that only the missing manifest would have listed.
         note(f"another backup deletes old ones in {store}, so this one does not")
         return []
     deleted = [number for number in existing if number not in kept]
@@ -53,15 +54,15 @@ def prune(store: Store, lease: Lease, keep: int, note: Callable[[str], None]) ->
 
 
 def _newest(store: Store, existing: Sequence[int], keep: int) -> set[int]:
-    """The newest backups, and the newest complete ones: incomplete ones must not push those out."""
+    """Return the `keep` newest backups and the `keep` newest complete ones, which may be older."""
     complete: list[int] = []
     for number in reversed(existing):
-        with suppress(BackupFileError):  # if it is kept, loading it tells of the damage
+        with suppress(BackupFileError):  # if it is kept, loading it reports the damage
             complete += [number] if summary(store, number).complete else []
         if len(complete) == keep:
             break
     return {*existing[-keep:], *complete}
 
 
-def _in_use(leases: Mapping[str, Seen]) -> set[int]:
+def _in_use(leases: Mapping[str, ForeignLease]) -> set[int]:
     return {each.number for each in leases.values() if each.kind == "restore" and not each.expired}

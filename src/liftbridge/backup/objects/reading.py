@@ -1,13 +1,13 @@
 """Chooses a backup in object storage and reads it, for `liftbridge restore` and for tables.
 
-Without a time, that is the newest complete backup. For a time, two are joined. The last one before it has
-what was deleted, purged or compacted later. The first one after it has the messages in between, and says
-which messages were erased in between.
+By default, the newest complete backup is chosen. For a point in time, two backups are joined. The last backup
+before that time has what was deleted, purged or compacted later. The first backup after it has the messages
+in between, and records which messages were erased in between.
 
 Invariants:
 - Each object is checked against its manifest before one of its messages is used.
 - A message that was erased before the later of two joined backups is not read from the earlier one.
-- Memory holds the manifests and `AHEAD` objects, beside the one that is being used.
+- Memory holds the manifests and `PREFETCHED_OBJECTS` objects, besides the object in use.
 
 Tests: tests/cli/test_object_backups.py.
 """
@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 
 from liftbridge.backup.file_format import BackupFileError
-from liftbridge.backup.objects.leases import Lease
+from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import (
     DATA,
     Manifest,
@@ -29,43 +29,48 @@ from liftbridge.backup.objects.manifest import (
     numbers,
     summary,
 )
-from liftbridge.backup.objects.store import Address, MissingError, Store, StoreError
+from liftbridge.backup.objects.store import Address, ObjectMissingError, Store, StoreError
 from liftbridge.backup.reporting import BackupError, Failure
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.util.formatting import time_as_text
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
-AHEAD = 3
+PREFETCHED_OBJECTS = 3
 _LIST = "`liftbridge restore {} --list` shows the backups"
 
 
 class Reader:
-    """The backups at a URL. `tell` gets what a user should know. Methods block, and raise BackupError."""
+    """A reader of the backups at a URL. Its methods block, and raise BackupError.
+
+    `tell` is called with notes for the user.
+    """
 
     def __init__(self, url: str, tell: Callable[[str], None]) -> None:
         self._address = Address.of(url)
         self.store = Store(self._address)
         self._tell = tell
-        self._leases: list[Lease] = []
+        self._leases: list[StorageLease] = []
 
     def close(self) -> None:
         for lease in self._leases:
             lease.release()
 
     def summaries(self) -> Iterator[backup_pb2.Summary]:
-        """Those of all backups, the newest first."""
+        """Yield the summaries of all backups, newest first."""
         for number in reversed(numbers(self.store)):
             try:
                 yield summary(self.store, number)
-            except MissingError:  # noqa: PERF203
+            except ObjectMissingError:  # noqa: PERF203
                 continue  # `--keep` has just deleted it
             except BackupFileError as error:
                 self._tell(f"backup {number} is left out: {error}")
 
     def manifest(self, until: int | None, *, leased: bool = False) -> Manifest:
-        """What the streams had at a time in ns, and perhaps newer messages. With `leased`, `--keep` spares it
-        until `close`."""
+        """Return a manifest of the streams as of `until` (ns), which may also include newer messages.
+
+        With `leased`, `backup --keep` does not delete the chosen backups until `close` is called.
+        """
         chosen = [self._address.number] if self._address.number is not None else self._choose(until)
         if leased:
             self._lease(chosen)
@@ -95,7 +100,7 @@ class Reader:
     def _lease(self, chosen: Iterable[int]) -> None:
         try:
             for number in chosen:
-                self._leases.append(Lease(self.store, "restore", number))
+                self._leases.append(StorageLease(self.store, "restore", number))
                 self._leases[-1].take()
         except StoreError as error:
             if error.failure is not Failure.DENIED:
@@ -107,13 +112,15 @@ class Reader:
     def _load(self, number: int) -> Manifest:
         try:
             return Manifest.load(self.store, number)
-        except MissingError:
+        except ObjectMissingError:
             text = f"{self.store} has no backup {number}; {_LIST.format(self.store)}"
             raise BackupError(text, Failure.NOT_FOUND) from None
 
     def blocks(self, streams: Collection[str], until: int | None) -> Iterator[backup_pb2.Block]:
-        """The blocks that a file would have, with the messages of some streams; none stands for all. With
-        `until`, partitions end somewhere behind that time."""
+        """Yield the blocks of an equivalent backup file, with the messages of `streams` (all if empty).
+
+        With `until`, each partition ends somewhere after that time.
+        """
         manifest = self.manifest(until, leased=True)
         wanted = [
             # A restore may need dead letters that are newer than the time.
@@ -147,17 +154,17 @@ class Reader:
         partition: backup_pb2.StoredPartition,
         objects: Sequence[backup_pb2.StoredObject],
     ) -> Iterator[list[backup_pb2.Block]]:
-        """The blocks of each of some objects of a partition, with the messages that belong to the backup."""
+        """Yield the blocks of each given object of a partition, limited to the messages in the backup."""
         return _trimmed(manifest, partition, objects, self._contents(objects))
 
     def _contents(self, objects: Iterable[backup_pb2.StoredObject]) -> Iterator[list[backup_pb2.Block]]:
-        """The blocks of each object. The next ones are fetched meanwhile."""
+        """Yield the blocks of each object, while prefetching the next objects."""
         coming: deque[Future[list[backup_pb2.Block]]] = deque()
         for each in objects:
             coming.append(Future())
             # The threads of an executor would keep an interrupted program alive until the storage answers.
             threading.Thread(target=self._fetch, args=(each, coming[-1]), daemon=True).start()
-            if len(coming) > AHEAD:
+            if len(coming) > PREFETCHED_OBJECTS:
                 yield coming.popleft().result()
         while coming:
             yield coming.popleft().result()
@@ -165,9 +172,9 @@ class Reader:
     def _fetch(self, stored: backup_pb2.StoredObject, result: Future[list[backup_pb2.Block]]) -> None:
         try:
             result.set_result(decode_messages(self.store, stored))
-        except MissingError:
+        except ObjectMissingError:
             result.set_exception(self._lost(stored))
-        except BaseException as error:  # whoever waits for it raises it
+        except BaseException as error:  # re-raised in the thread that waits for the result
             result.set_exception(error)
 
     def _lost(self, stored: backup_pb2.StoredObject) -> BackupError:
@@ -178,7 +185,7 @@ class Reader:
 
 
 def _is_or_follows(name: str, streams: Collection[str]) -> bool:
-    """Whether a stream is one of some streams, or may have their dead letters."""
+    """Return whether a stream is one of `streams`, or may be the dead-letter stream of one."""
     parent = name.removesuffix(DEAD_LETTER_SUFFIX)
     return name in streams or (parent != name and _is_or_follows(parent, streams))
 
@@ -189,8 +196,7 @@ def _trimmed(
     objects: Sequence[backup_pb2.StoredObject],
     contents: Iterator[list[backup_pb2.Block]],
 ) -> Iterator[list[backup_pb2.Block]]:
-    """Yield the next `contents`, those of `objects`, without the messages that are purged, erased, or taken
-    from another object."""
+    """Yield the `contents` of `objects` without purged, erased or already yielded messages."""
     first, erased = partition.first_offset, manifest.erased.get((partition.stream, partition.partition), ())
     for each in objects:
         blocks = next(contents)
@@ -207,13 +213,13 @@ def _trimmed(
 def objects_until(
     objects: Sequence[backup_pb2.StoredObject], until: int | None
 ) -> Sequence[backup_pb2.StoredObject]:
-    """The objects up to the first one with a message that is newer than a time."""
+    """Return the objects up to and including the first that has a message newer than `until`."""
     newer = (index for index, each in enumerate(objects) if until is not None and each.newest_time > until)
     return objects[: next(newer, len(objects)) + 1]
 
 
 def _joined(before: Manifest, after: Manifest, until: int) -> Manifest:
-    """The streams that there were at a time, from a backup before it, which may be empty, and a later one."""
+    """Build a manifest of the streams at `until` from an earlier (possibly empty) and a later backup."""
     joined = Manifest(summary=after.summary)
     deleted = {gap.stream for gap in after.gaps if gap.deleted}
     latest = set[str]()  # the streams whose state is that of the later backup
@@ -224,9 +230,7 @@ def _joined(before: Manifest, after: Manifest, until: int) -> Manifest:
             # A restored stream has messages that are older than itself.
             firsts = (each.objects[0] for each in after.partitions.get(name, {}).values() if each.objects)
             is_later = new.created > until and all(each.first_time > until for each in firsts)
-            if (
-                is_later and name.removesuffix(DEAD_LETTER_SUFFIX) not in latest
-            ):  # its queues need the letters
+            if is_later and name.removesuffix(DEAD_LETTER_SUFFIX) not in latest:  # queues need dead letters
                 continue
             source = after
         elif new is None or name in deleted:

@@ -1,11 +1,12 @@
-"""A path in a bucket, through the library obstore. All calls block, and any thread may make them.
+"""Accesses a path in a bucket through the obstore library. All calls block and are thread-safe.
 
-The library takes credentials, region and endpoint from the environment. Its errors quote whole answers, which
-may repeat credentials. So this module tells the cause in its own words.
+The library takes credentials, region and endpoint from the environment. Its errors quote whole responses,
+which may contain credentials, so this module describes each cause in its own words.
 
 Invariants:
-- No error has a secret, neither in its text nor in its chain of causes.
-- An object is written with one request. So it is there completely or not at all, and no parts stay behind.
+- No error contains a secret, either in its message or in its chain of causes.
+- An object is written with one request. It thus exists completely or not at all, and no partial uploads are
+  left.
 
 Tests: tests/cli/test_object_store.py.
 """
@@ -24,18 +25,18 @@ from urllib.parse import quote, urlsplit
 
 from liftbridge.backup.reporting import BackupError, Failure
 
-PAGE = 1000
-"""So many objects fit into one answer to a listing, and into one deletion."""
-# A wrong endpoint has to fail soon. One that has answered before gets time for a restart, or for a slow line.
-_HASTY = timedelta(seconds=15), {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
+OBJECTS_PER_PAGE = 1000
+"""The maximum number of objects in one list response or one delete request."""
+# A wrong endpoint must fail fast. One that has responded before gets time for a restart or a slow network.
+_FAIL_FAST_LIMITS = timedelta(seconds=15), {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
 # The backoff is random and may stay short, so only the time limits the retries.
-_PATIENT = timedelta(minutes=5), {"max_retries": 1 << 20, "retry_timeout": timedelta(minutes=3)}
+_RETRY_LIMITS = timedelta(minutes=5), {"max_retries": 1 << 20, "retry_timeout": timedelta(minutes=3)}
 
 _T = TypeVar("_T")
 
 
-class _Provider(NamedTuple):
-    """The variables that configure a kind of storage."""
+class _StorageProvider(NamedTuple):
+    """The environment variables that configure one storage provider."""
 
     prefix: str
     credentials: str
@@ -43,13 +44,13 @@ class _Provider(NamedTuple):
 
 
 _PROVIDERS = {
-    "s3": _Provider(
+    "s3": _StorageProvider(
         "AWS_",
         "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"),
     ),
-    "gs": _Provider("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
-    "az": _Provider(
+    "gs": _StorageProvider("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
+    "az": _StorageProvider(
         "AZURE_",
         "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
         ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
@@ -60,23 +61,23 @@ _SECRET_NAME = re.compile(r"KEY|SECRET|TOKEN|PASSWORD")
 
 
 class StoreError(BackupError):
-    """The storage cannot do it. The text says why, and what to do."""
+    """A request to object storage failed. The message names the cause and the remedy."""
 
 
-class MissingError(StoreError):
-    """There is no such object."""
+class ObjectMissingError(StoreError):
+    """The requested object does not exist."""
 
 
-class TakenError(StoreError):
-    """An object has that name already."""
+class ObjectExistsError(StoreError):
+    """An object with that name already exists."""
 
 
-class _BusyError(StoreError):
-    """The storage has answered that it is unavailable for now."""
+class _StorageBusyError(StoreError):
+    """The storage responded that it is temporarily unavailable."""
 
 
-class Listed(NamedTuple):
-    """An object: its bytes, and when it was written in seconds, by the clock of the storage."""
+class ListedObject(NamedTuple):
+    """An entry of a listing: the object's size, and its write time in seconds by the storage's clock."""
 
     size: int
     written: float
@@ -84,7 +85,7 @@ class Listed(NamedTuple):
 
 @dataclass(frozen=True)
 class Address:
-    """`s3://bucket/path`, or `s3://bucket/path#7` for one backup there."""
+    """A location in object storage: `s3://bucket/path`, or `s3://bucket/path#7` for one backup."""
 
     scheme: str
     bucket: str
@@ -93,12 +94,12 @@ class Address:
 
     @classmethod
     def of(cls, url: str) -> Address:
-        """Raises StoreError, which does not repeat the URL: it may have a password."""
+        """Parse a URL. Raises StoreError, whose message omits the URL because it may contain a password."""
         found = _ADDRESS.fullmatch(url)
         if found is None or found[1] not in _PROVIDERS or "?" in url or not url.isprintable():
             raise StoreError(
                 "write object storage as s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. "
-                "Credentials and the endpoint belong into the environment, such as AWS_ENDPOINT_URL",
+                "Credentials and the endpoint belong in the environment, such as AWS_ENDPOINT_URL",
                 Failure.USAGE,
             )
         path = "/".join(filter(None, (found[3] or "").split("/")))
@@ -111,10 +112,10 @@ class Address:
 
 
 class Store:
-    """The objects below a path. Methods raise StoreError.
+    """A client for the objects below one path in a bucket. Its methods raise StoreError.
 
     Attributes:
-        requests: how many were made, without those that the library has repeated.
+        requests: the number of requests made, not counting the library's retries.
         sent: the bytes of all objects that were written.
     """
 
@@ -130,7 +131,7 @@ class Store:
         _check_variables(self._variables, self._provider)
         # The last one is the most specific.
         self._endpoint = next(filter(None, map(self._variables.get, self._provider.endpoints[::-1])), "")
-        self._hasty, self._patient = self._open(*_HASTY), self._open(*_PATIENT)
+        self._hasty, self._patient = self._open(*_FAIL_FAST_LIMITS), self._open(*_RETRY_LIMITS)
         self._answered = False
 
     def __str__(self) -> str:
@@ -166,31 +167,31 @@ class Store:
         options = {} if most is None else {"range": (0, most)}
         return self._request(f"read {name} from", lambda at: bytes(at.get(name, options=options).bytes()))
 
-    def list(self, folder: str) -> dict[str, Listed]:
-        """The objects in a folder and below it, by their whole names."""
+    def list(self, folder: str) -> dict[str, ListedObject]:
+        """Return the objects in and below a folder, keyed by their full names."""
 
-        def listing(at: Any) -> dict[str, Listed]:
+        def listing(at: Any) -> dict[str, ListedObject]:
             return {
-                each["path"]: Listed(each["size"], each["last_modified"].timestamp())
-                for page in at.list(folder, chunk_size=PAGE)
+                each["path"]: ListedObject(each["size"], each["last_modified"].timestamp())
+                for page in at.list(folder, chunk_size=OBJECTS_PER_PAGE)
                 for each in page
             }
 
         found = self._request("list", listing)
         with self._lock:
-            self.requests += max(0, len(found) - 1) // PAGE
+            self.requests += max(0, len(found) - 1) // OBJECTS_PER_PAGE
         return found
 
     def delete(self, names: Sequence[str], *, hasty: bool = False) -> None:
-        """Delete objects, as far as they exist. With `hasty`, it does not wait for a storage that is down."""
-        for start in range(0, len(names), PAGE):
-            self._delete_page(names[start : start + PAGE], hasty)
+        """Delete objects, ignoring missing ones. With `hasty`, do not wait for an unavailable storage."""
+        for start in range(0, len(names), OBJECTS_PER_PAGE):
+            self._delete_page(names[start : start + OBJECTS_PER_PAGE], hasty)
 
     def _delete_page(self, names: Sequence[str], hasty: bool) -> None:
         try:
             self._request("delete objects in", lambda at: at.delete(names), hasty)
-        except MissingError:
-            # Google and Azure give up at the first one that is gone.
+        except ObjectMissingError:
+            # Google and Azure stop at the first missing object.
             for name in names if len(names) > 1 else ():
                 self._delete_page([name], hasty)
 
@@ -200,7 +201,7 @@ class Store:
         at = self._patient if self._answered and not hasty else self._hasty
         try:
             result = self._call(doing, lambda: request(at))
-        except _BusyError:
+        except _StorageBusyError:
             if hasty or at is self._patient:
                 raise
             result = self._call(doing, lambda: request(self._patient))  # the endpoint is right
@@ -216,16 +217,16 @@ class Store:
             why, status = self._cause(str(error), deleting=doing.startswith("delete"))
             kind = StoreError
             if isinstance(error, AlreadyExistsError):
-                kind = TakenError
+                kind = ObjectExistsError
             elif "status code: 503" in str(error):
-                kind = _BusyError
+                kind = _StorageBusyError
             elif isinstance(error, FileNotFoundError) and not _NO_BUCKET.search(str(error)):
-                kind, why, status = MissingError, "there is no such object", Failure.NOT_FOUND
-        # Outside of the handler, so that the error of the library is not even its context.
+                kind, why, status = ObjectMissingError, "there is no such object", Failure.NOT_FOUND
+        # Raised outside the handler, so that the library's error does not become its `__context__`.
         raise kind(f"cannot {doing} {self}: {self._without_secrets(why)}", status)
 
     def _cause(self, text: str, *, deleting: bool) -> tuple[str, Failure]:
-        """Why the library has failed with this text, and what to do."""
+        """Translate the library's error text into a cause with a remedy, and the kind of failure."""
         provider, endpoint = self._provider, self._endpoint or "the storage"
         if _NO_CREDENTIALS.search(text):
             advice = f"set {provider.credentials}, or give this machine a role"
@@ -270,7 +271,7 @@ class Store:
         return f"{text.splitlines()[0]}; check the variables {provider.prefix}*", Failure.FAILED
 
     def _refusal(self, text: str, status: int) -> tuple[str, Failure]:
-        """What to do about an answer with a status of HTTP. It continues a sentence."""
+        """Return advice for an HTTP error response, as the end of a sentence, and the kind of failure."""
         code, credentials = _tag("Code", text), self._provider.credentials
         if code in _ADVICE:
             return f"; {_ADVICE[code][0]}", _ADVICE[code][1]
@@ -297,7 +298,7 @@ _WRONG_REGION = re.compile(r"<Region>|PermanentRedirect|incorrectly configured r
 _NO_CREDENTIALS = re.compile(
     r"Missing (AccessKeyId|SecretAccessKey)|/latest/(api/token|meta-data)|/computeMetadata/|/identity/oauth2/"
 )
-# By the names that the library's TLS implementation has for them.
+# Keyed by the error names of the library's TLS implementation.
 _CERTIFICATE_ERRORS = {
     "UnknownIssuer": (
         "is not signed by a trusted authority; name the authority in AWS_CA_BUNDLE or SSL_CERT_FILE, and let "
@@ -331,13 +332,13 @@ _ADVICE = {
 
 
 def _tag(name: str, text: str) -> str:
-    """The text of an element in an answer in XML, empty if there is none."""
+    """Return the text of an element in an XML response, or "" if there is none."""
     found = re.search(f"<{name}>([^<]{{1,300}})<", text)
     return found[1] if found else ""
 
 
-def _check_variables(variables: Mapping[str, str], provider: _Provider) -> None:
-    """Refuse what the library would panic at, or print. Raises StoreError."""
+def _check_variables(variables: Mapping[str, str], provider: _StorageProvider) -> None:
+    """Reject variables that would make the library panic or print them. Raises StoreError."""
     for name, text in variables.items():
         # The key of a service account is a whole document.
         in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name

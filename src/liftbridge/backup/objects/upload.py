@@ -1,11 +1,11 @@
-"""`liftbridge backup -o s3://...`: one backup from its lease to its manifest, and what it deletes afterwards.
+"""`liftbridge backup -o s3://...`: runs one backup, from taking its lease to the cleanup afterwards.
 
-A backup takes the number behind the newest one, sends its objects under that number, and then creates the
-manifest. Of two backups with the same number, the storage lets only one create it.
+A backup takes the next number after the newest backup, sends its objects under that number, and then creates
+the manifest. Of two backups with the same number, the storage lets only one create it.
 
 Invariants:
-- However a backup ends, those before it stay as they are, until a newer one exists.
-- A run that fails deletes no messages. Another one with its number may use them.
+- Earlier backups stay unchanged until a newer one exists, even if this one fails.
+- A run that fails deletes no messages. Another attempt with the same number may reuse them.
 
 Tests: tests/cli/test_object_backups.py.
 """
@@ -22,17 +22,17 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects import manifest as manifests
-from liftbridge.backup.objects.incremental import IncrementalBackup, Uploads
-from liftbridge.backup.objects.leases import Lease
+from liftbridge.backup.objects.incremental import IncrementalBackup, ObjectUploader
+from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import DATA, Manifest, backup_of, manifest_name
 from liftbridge.backup.objects.pruning import prune
-from liftbridge.backup.objects.store import Address, MissingError, Store, TakenError
+from liftbridge.backup.objects.store import Address, ObjectExistsError, ObjectMissingError, Store
 from liftbridge.backup.reporting import BackupError, Failure, Reporter
 from liftbridge.proto import backup_pb2
 from liftbridge.util.formatting import counted
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
-WATCH_SECONDS = 1.0
+LEASE_POLL_INTERVAL = 1.0
 
 _T = TypeVar("_T")
 
@@ -50,23 +50,23 @@ async def back_up(
     full: bool,
     keep: int | None,
     deletions: bool,
-) -> Upload:
+) -> BackupAttempt:
     """Make a complete backup. Raises BackupError, also if an incomplete one was made, and LiftbridgeError.
 
     Arguments:
         full: whether to send everything, and not only what is new.
-        keep: afterwards delete all but so many complete backups. None keeps all.
+        keep: afterwards delete all but this many complete backups. None keeps all.
         deletions: whether a stream that is deleted meanwhile makes the backup incomplete.
     """
     address = Address.of(url)
     if address.number is not None:
         raise BackupError(f"a backup gets the next number by itself; write -o {address}", Failure.USAGE)
     store = Store(address)
-    lease = Lease(store, "backup", time.time_ns())
+    lease = StorageLease(store, "backup", time.time_ns())
     try:
         await _blocking(lease.take)
         await _wait_for_others(store, lease, reporter)
-        upload = Upload(store, client, reporter, full=full)
+        upload = BackupAttempt(store, client, reporter, full=full)
         fault = await upload.make(names, deletions=deletions)
         upload.deleted = await _blocking(upload.clean_up, lease, keep)
     finally:
@@ -77,8 +77,8 @@ async def back_up(
     return upload
 
 
-async def _wait_for_others(store: Store, lease: Lease, reporter: Reporter) -> None:
-    """Wait until earlier backups have ended or expired. Raises BackupError if one shows that it lives."""
+async def _wait_for_others(store: Store, lease: StorageLease, reporter: Reporter) -> None:
+    """Wait until earlier backups finish or expire. Raises BackupError if one renews its lease."""
     first: dict[str, float] = {}
     while True:
         earlier = {
@@ -92,15 +92,15 @@ async def _wait_for_others(store: Store, lease: Lease, reporter: Reporter) -> No
             reporter.note(f"another backup to {store} runs or was killed; waiting some seconds to see which")
         if any(first.setdefault(name, written) != written for name, written in earlier.items()):
             raise BackupError(f"another backup to {store} runs; try again when it has ended", Failure.EXISTS)
-        await trio.sleep(WATCH_SECONDS)
+        await trio.sleep(LEASE_POLL_INTERVAL)
 
 
-class Upload:
-    """One attempt at the next backup.
+class BackupAttempt:
+    """One attempt to create the next backup in object storage.
 
     Attributes:
-        messages: how many it has sent.
-        saved: the streams that it has completely.
+        messages: the number of uploaded messages.
+        saved: the streams that were backed up completely.
         deleted: the numbers of the older backups that it has deleted.
     """
 
@@ -114,10 +114,10 @@ class Upload:
         self._reporter = reporter
         self._full = full
         self._left: list[str] = []
-        """Objects of interrupted runs."""
+        """Objects that interrupted attempts have left."""
 
     async def make(self, names: Sequence[str], *, deletions: bool) -> BackupError | None:
-        """Send the objects and the manifest. Returns what `Export.fault` does."""
+        """Upload the objects and the manifest. Return the error that describes any gaps, or None."""
         store, summary = self.store, self.summary
         base = await _blocking(self._base)
         await self._check_base(base, names)
@@ -129,7 +129,7 @@ class Upload:
                 "sends again what the streams still have. Check the lifecycle rules of the bucket"
             )
         async with trio.open_nursery() as tasks:
-            uploads = Uploads(store, summary.number, listed, tasks)
+            uploads = ObjectUploader(store, summary.number, listed, tasks)
             backup = IncrementalBackup(
                 self._client, names, base, {} if self._full else listed, uploads, self._reporter
             )
@@ -138,19 +138,19 @@ class Upload:
         self.messages, self.saved = uploads.messages, backup.saved
         self._summarize(backup.manifest, complete=fault is None)
         await _blocking(self._commit, backup.manifest)
-        # Attempts at this backup and at the one before it have lost by now.
+        # No other attempt at this backup or the previous one can succeed now, so their objects are garbage.
         named = {each.name for manifest in (base, backup.manifest) for each in manifest.objects()}
         decided = base.summary.number, summary.number
         self._left = [name for name in listed if backup_of(name) in decided and name not in named]
         return fault
 
     def _base(self) -> Manifest:
-        """Choose the number, and return the backup before it."""
+        """Choose this backup's number, and return the manifest of the previous backup."""
         newest = max(manifests.numbers(self.store), default=0)
         self.summary.number = newest + 1
         try:
             base = Manifest.load(self.store, newest) if newest else Manifest()
-        except MissingError:
+        except ObjectMissingError:
             raise self._overtaken() from None
         except BackupFileError as error:
             if not self._full:
@@ -194,8 +194,8 @@ class Upload:
             raise self._overtaken()
         try:
             store.put(manifest_name(number), manifest.encoded(), new=True)
-        except TakenError:
-            # The library repeats a request whose answer was lost, so the manifest may be this one.
+        except ObjectExistsError:
+            # The library repeats a request whose response was lost, so the manifest may be our own.
             if manifests.summary(store, number).run != self.summary.run:
                 raise self._overtaken() from None
         if max(manifests.numbers(store), default=0) > number and not self._has_successor():
@@ -206,15 +206,15 @@ class Upload:
     def _has_successor(self) -> bool:
         try:
             return manifests.summary(self.store, self.summary.number + 1).parent_run == self.summary.run
-        except MissingError:
+        except ObjectMissingError:
             return False
 
     def _overtaken(self) -> BackupError:
         text = f"another backup to {self.store} has ended first, and this one is dropped; run it again"
         return BackupError(text, Failure.EXISTS)
 
-    def clean_up(self, lease: Lease, keep: int | None) -> list[int]:
-        """Delete what interrupted runs have left, and old backups. Returns the numbers of those."""
+    def clean_up(self, lease: StorageLease, keep: int | None) -> list[int]:
+        """Delete leftovers of interrupted attempts, and old backups. Return the deleted backups' numbers."""
         store, number = self.store, self.summary.number
         try:
             if keep is not None:
