@@ -203,11 +203,11 @@ def test_a_backup_of_all_streams_goes_on_without_deleted_ones(tmp_path):
             create(stubs, "c")  # another one, which never reaches the offsets of the first
             rest, said = process.communicate(b"", timeout=TIMEOUT)
         assert process.returncode == 0
-        assert b"'b' not or in part: it was deleted" in said
+        assert b"lacks all or part of stream 'b': it was deleted" in said
         for name in ("a", "c", "empty"):
             delete(stubs, name)
         done = cli(server, "restore", "-", stdin=data + rest)
-        assert "'b' not or in part: it was deleted" in done.err
+        assert "lacks all or part of stream 'b': it was deleted" in done.err
         assert "2000 messages of 2 streams" in done.out
         listed = cli(server, "stream", "list").out.splitlines()
         assert {line.split("\t")[0] for line in listed} == {"a", "empty"}

@@ -425,7 +425,7 @@ def test_missing_and_damaged_objects_are_named_and_replaced(shared, stubs, s3, u
     s3.put(url, first, content[:30] + bytes([content[30] ^ 1]) + content[31:])
     assert f"{first} is damaged" in cli(None, "restore", url, "--dry-run", status=1).err
     s3.put(url, first, other)
-    with pytest.raises(TableError, match="has other messages"):
+    with pytest.raises(TableError, match="does not contain the messages"):
         table(name, source=url, value="json")
     s3.delete(url, first)
     assert f"{first} is missing" in cli(shared, "restore", url, "--as", fresh(), status=1).err

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, NoReturn
 
 import liftbridge
-from liftbridge.util.urls import hide_users
+from liftbridge.util.printable import hide_users
 
 PROGRAM = "liftbridge"
 

@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
 from liftbridge.protocol.stream_settings import Setting as StreamSetting
+from liftbridge.util.printable import hide_users
 from liftbridge.util.quantities import (
     INT64_MAX,
     NANOSECOND,
@@ -27,7 +28,6 @@ from liftbridge.util.quantities import (
     parse_size,
     parse_whole,
 )
-from liftbridge.util.urls import hide_users
 
 INT32_MAX = 2**31 - 1
 

@@ -39,7 +39,7 @@ from liftbridge.client.options import Options
 from liftbridge.core.metadata.model import Mirror
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
-from liftbridge.util.file_state import FileState, state_of
+from liftbridge.util.file_watch import FileState, state_of
 
 # How often a mirror polls the source for its end offset.
 METADATA_POLL_INTERVAL = 1.0

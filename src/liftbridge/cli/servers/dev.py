@@ -100,7 +100,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def welcome(addresses: Addresses, options: argparse.Namespace) -> str:
     """What is printed when the server is up."""
-    from liftbridge.util.urls import hide_users
+    from liftbridge.util.printable import hide_users
 
     server = "" if addresses.grpc_port == 9292 else f" --server {addresses.grpc_host}:{addresses.grpc_port}"
     liftbridge = program()

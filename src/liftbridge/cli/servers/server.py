@@ -33,8 +33,7 @@ from liftbridge.broker.parts import Parts, ServerStartError, background
 from liftbridge.cli.common.exits import Exit
 from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
 from liftbridge.util.launcher import Ready
-from liftbridge.util.printable import printable
-from liftbridge.util.urls import hide_users
+from liftbridge.util.printable import hide_users, printable
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup

@@ -23,7 +23,7 @@ import anyio
 
 from liftbridge.client.errors import StatusCode, UnauthenticatedError
 from liftbridge.protocol.credentials import MAX_CHARACTERS, check_credentials, credentials_in
-from liftbridge.util.file_state import FileState, state_of
+from liftbridge.util.file_watch import FileState, state_of
 from liftbridge.util.limited_files import read_limited
 
 Token = str | Path | Callable[[], str | Awaitable[str]]

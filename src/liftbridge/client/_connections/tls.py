@@ -17,7 +17,7 @@ from os import PathLike, fspath
 from pathlib import Path
 from typing import Any
 
-from liftbridge.util.file_state import FileState, state_of
+from liftbridge.util.file_watch import FileState, state_of
 from liftbridge.util.pem_files import load_authorities, load_pair
 
 logger = logging.getLogger("liftbridge.client")
