@@ -1,4 +1,4 @@
-"""Causes and ends each fault of `liftbridge.broker.partition_health.FAULTS`.
+"""Lists the known faults of a partition (`FAULTS`), and causes and ends each of them.
 
 A `Scene` is a real server in the process of the test, with a NATS server of its own and a stream `orders`
 that has one message. So a test can look at `Partition.problem`, and have system calls fail that a file system
@@ -35,7 +35,7 @@ from liftbridge.broker.app import Server
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.config import load
 from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.partition_health import Fault
+from liftbridge.broker.partition_health import Cause
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.parts import Parts
@@ -54,6 +54,91 @@ USERS = (
 ALLOWED, DENIED = USERS.format('"elsewhere"'), USERS.format('"orders"')
 LARGE = b"x" * 300_000
 BLOCK = 4096  # of the file system
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A way in which a partition becomes unable to store messages or to be read.
+
+    Attributes:
+        cause, stores, reads: as in the `Problem` that it causes.
+        ends: what ends the fault.
+        publishers, subscribers: what they get meanwhile.
+    """
+
+    name: str
+    cause: Cause
+    ends: str
+    stores: bool = False
+    reads: bool = False
+    publishers: str = "a negative ack with the reason"
+    subscribers: str = "messages if they can be read, otherwise INTERNAL with the reason"
+
+
+FAULTS = (
+    Fault(
+        "NATS is gone",
+        Cause.NATS_DOWN,
+        ends="the connection is back",
+        reads=True,
+        publishers="gRPC publishers an error that says so",
+    ),
+    Fault(
+        "NATS refuses the subscription",
+        Cause.NATS_REFUSED,
+        ends="NATS takes the subscription; it is asked every few seconds",
+        reads=True,
+        publishers="gRPC publishers of the leader's server UNKNOWN with the reason; NATS publishers no ack",
+    ),
+    Fault(
+        "less free than streams.disk.min.free",
+        Cause.DISK_FULL,
+        ends="a tenth more than that is free",
+        reads=True,
+    ),
+    Fault(
+        "the file system takes no message",
+        Cause.DISK_FULL,
+        ends="a message or a trial is written",
+        reads=True,
+    ),
+    Fault("no room to open the log", Cause.DISK_FULL, ends="the log opens"),
+    Fault(
+        "the master key is missing",
+        Cause.KEY_MISSING,
+        ends="the key is in the file streams.encryption.old.keys.file, or the server starts with it",
+    ),
+    Fault("too many open files", Cause.TOO_MANY_FILES, ends="the log opens"),
+    Fault(
+        "too many open files for an idle log",
+        Cause.TOO_MANY_FILES,
+        ends="a message or a trial is written",
+    ),
+    Fault("the log cannot be opened", Cause.LOG_UNREADABLE, ends="the log opens"),
+    Fault(
+        "the log is damaged as a whole",
+        Cause.LOG_DAMAGED,
+        ends="somebody restores the files, and the log opens",
+    ),
+    Fault("a write fails", Cause.WRITE_FAILED, ends="a message or a trial is written", reads=True),
+    Fault("an fdatasync fails", Cause.WRITE_FAILED, ends="the log is opened again, which checks the disk"),
+    Fault(
+        "nobody leads the partition",
+        Cause.NO_LEADER,
+        ends="a server with all of its messages is up",
+        publishers="no ack",
+        subscribers='FAILED_PRECONDITION, "nobody leads"',
+    ),
+    Fault(
+        "too few replicas are in sync",
+        Cause.TOO_FEW_IN_SYNC,
+        ends="enough replicas have caught up",
+        stores=True,
+        reads=True,
+        publishers="acks of the policy LEADER; those of ALL wait",
+        subscribers="what was committed before",
+    ),
+)
 
 
 class Scene:

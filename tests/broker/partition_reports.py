@@ -14,7 +14,7 @@ from partition_faults import Scene
 
 from liftbridge.broker.obs.endpoint import Endpoint
 from liftbridge.broker.obs.metrics import collect
-from liftbridge.broker.obs.stalls import Stalls
+from liftbridge.broker.obs.stalls import LoopStallMonitor
 from liftbridge.cli.clusters import status as cluster_status
 from liftbridge.cli.streams.contents import partitions_of, problem_of, state_of
 from liftbridge.client import ClusterStatus, Options, PartitionInfo, StreamInfo
@@ -67,6 +67,6 @@ def _status(found: ClusterStatus, stream: str) -> str:
 
 def _counted(scene: Scene) -> str:
     """The causes that are counted."""
-    families = {family.name: family for family in collect(scene.parts, Stalls())}
+    families = {family.name: family for family in collect(scene.parts, LoopStallMonitor())}
     samples = families["liftbridge_partitions_with_problem"].samples
     return ",".join(labels["cause"] for _, labels, value in samples if value)

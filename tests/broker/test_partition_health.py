@@ -6,12 +6,12 @@ from functools import partial
 import grpc
 import pytest
 from calls import ack_of, envelope
-from partition_faults import BRINGERS, KEY, LARGE, OTHER_KEY, failing_disk, scene_of
+from partition_faults import BRINGERS, FAULTS, KEY, LARGE, OTHER_KEY, failing_disk, scene_of
 from partition_reports import reports
 from waiting import until_async
 
 from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.partition_health import FAULTS, Cause, Problem
+from liftbridge.broker.partition_health import Cause, Problem
 from liftbridge.broker.partitions.partition import State
 from liftbridge.log.encryption_keys import VARIABLE
 from liftbridge.proto import api_pb2

@@ -64,6 +64,6 @@ def test_burst_of_lines_is_summed_up(caplog, monkeypatch):
     shown = [record.getMessage() for record in caplog.records if record.levelno == logging.INFO]
     assert shown[:LINES_PER_PERIOD] == [f"partition {number}" for number in range(LINES_PER_PERIOD)]
     assert shown[LINES_PER_PERIOD:] == [
-        "10 more have changed their roles; the log level debug lists them",
+        "10 more partitions have changed their roles; log level debug lists them",
         "next",
     ]

@@ -1,4 +1,4 @@
-"""The server. `app.py` starts and stops its parts. Each is in the module `part.py` of its package.
+"""The server. `app.py` starts and stops its services, each of which is in the `part.py` of its package.
 
-ARCHITECTURE.md lists the packages. Each imports only those below it. The other files are shared by several.
+ARCHITECTURE.md lists the packages. Each imports only those below it. The other modules here are shared.
 """

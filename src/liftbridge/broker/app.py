@@ -1,13 +1,13 @@
-"""Starts and stops the parts of the server.
+"""Starts and stops the services of the server.
 
-`PARTS` has their order, and the stop has the reverse order. Each part starts and stops what it consists of,
-and reports its state (`parts.py`).
+The services start in the order of `PARTS` and stop in reverse order. Each manages its own components and
+reports its state (`parts.py`).
 
 The HTTP endpoint starts before anything that may have to wait. A server that waits for NATS or for a cluster
 is healthy and reports what it waits for.
 
-During a stop, gRPC clients first get UNAVAILABLE. Then the partitions sync their messages and send the acks,
-and after that the NATS connections close. A second signal ends the process at once. The log survives that.
+During a shutdown, gRPC clients first get UNAVAILABLE. Then the partitions sync their messages and send the
+acks, and finally the NATS connections close. A second signal exits at once, which the logs survive.
 
 Tests: tests/system/server/test_server_lifecycle.py.
 """
@@ -36,7 +36,7 @@ from liftbridge.broker.connections.port import cannot_listen
 from liftbridge.broker.datadir.foreign_data import refuse_foreign_data
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.part import Storage
-from liftbridge.broker.lifecycle import Lifecycle, Phase
+from liftbridge.broker.lifecycle import Lifecycle, ServerPhase
 from liftbridge.broker.mirrors.part import Mirrors
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Observe, Parts, background
@@ -45,7 +45,7 @@ from liftbridge.broker.replication.part import Replication
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 
 PARTS = (Connections, Metadata, ClusterHealth, Storage, Replication, Partitions, Mirrors, Quotas, Api)
-"""What starts after the data directory, the HTTP endpoint, and the embedded NATS server."""
+"""The services, in the order in which they start after the HTTP endpoint and the embedded NATS server."""
 
 logger = logging.getLogger("liftbridge")
 
@@ -61,7 +61,7 @@ class Addresses:
 
 
 class Server:
-    """A server with one configuration.
+    """A liftbridge server. Call `serve` to run it.
 
     Arguments:
         embedded_host: the address of an embedded NATS server without a configuration file. None means all
@@ -71,7 +71,7 @@ class Server:
         lifecycle: follows the phases of the server, for a service manager.
 
     Attributes:
-        parts: there while it runs.
+        parts: the services, available while the server runs.
     """
 
     parts: Parts
@@ -91,20 +91,19 @@ class Server:
         self._observe = observe
         self._lifecycle = lifecycle or Lifecycle()
         self._stop = trio.Event()
-        self._access = Access(config, partial(self._lifecycle.enter, Phase.SERVING))
+        self._access = Access(config, partial(self._lifecycle.enter, ServerPhase.SERVING))
         self._starting: trio.CancelScope | None = trio.CancelScope()
 
     def stop(self) -> None:
-        """Start an orderly stop. A server that is still starting gives up."""
-        self._lifecycle.enter(Phase.STOPPING)
+        """Start a graceful shutdown, or abort the startup if it is still in progress."""
+        self._lifecycle.enter(ServerPhase.STOPPING)
         self._stop.set()
         if self._starting is not None:
             self._starting.cancel()
 
     def reload(self) -> None:
-        """Reload certificates and the files of authorization once the server has started, also if they have
-        not changed. Connections stay open."""
-        self._lifecycle.enter(Phase.RELOADING)
+        """Reload the certificates and authorization files, even if unchanged. Connections stay open."""
+        self._lifecycle.enter(ServerPhase.RELOADING)
         self._access.reload()
 
     async def serve(self, task_status: trio.TaskStatus[Addresses] = trio.TASK_STATUS_IGNORED) -> None:
@@ -112,7 +111,7 @@ class Server:
 
         `started` is reported with the addresses when the server accepts requests of clients.
 
-        Raises ServerStartError and the errors of the parts: ConfigError, DataDirectoryError,
+        Raises ServerStartError and the errors of the services: ConfigError, DataDirectoryError,
         ControllerStartError, BootstrapError, EmbeddedNatsError, InternalStreamError.
         """
         if self._config.keyring is not None:
@@ -130,13 +129,13 @@ class Server:
             ):
                 for create in (embedded, *PARTS):
                     await running.enter_async_context(parts.running(create))
-                self._starting = None  # from here on the stop is orderly
+                self._starting = None  # from here on, a shutdown is graceful
                 parts.serving = True
                 metadata = parts[Metadata]
                 metadata.tasks.start_soon(self._end_when_removed, metadata.cluster)
                 host, port = parts[Connections].bound
                 logger.info("serving clients on %s:%d as server %s", host, port, data.server_id)
-                self._lifecycle.enter(Phase.SERVING)
+                self._lifecycle.enter(ServerPhase.SERVING)
                 task_status.started(Addresses(data.server_id, host, port, tuple(parts[NatsServer].urls)))
                 await self._stop.wait()
                 await metadata.stop_wait.wait(self._config.clustering.stop_wait / 1e9)
@@ -150,7 +149,7 @@ class Server:
 
     @asynccontextmanager
     async def _observed(self, parts: Parts) -> AsyncIterator[Parts]:
-        """Start the observer, before the parts that may have to wait."""
+        """Start the observer before any service that may have to wait."""
         self.parts = parts
         async with background() as tasks:
             if self._observe is not None:
@@ -174,14 +173,14 @@ class Server:
             data.close()
 
 
-class _Started:
-    """Reports that the server has started. This is the part of `trio.TaskStatus` that a server needs."""
+class _StartedCallback:
+    """A minimal `trio.TaskStatus` that passes the server's addresses to a callback."""
 
-    def __init__(self, tell: Callable[[Addresses], None]) -> None:
-        self._tell = tell
+    def __init__(self, callback: Callable[[Addresses], None]) -> None:
+        self._callback = callback
 
     def started(self, value: Any = None) -> None:
-        self._tell(value)
+        self._callback(value)
 
 
 async def run_until_signal(server: Server, started: Callable[[Addresses], None]) -> None:
@@ -193,7 +192,7 @@ async def run_until_signal(server: Server, started: Callable[[Addresses], None])
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async with background() as nursery:
             nursery.start_soon(_watch_signals, signals, server)
-            await server.serve(task_status=_Started(started))
+            await server.serve(task_status=_StartedCallback(started))
 
 
 async def _watch_signals(signals: AsyncIterator[int], server: Server) -> None:

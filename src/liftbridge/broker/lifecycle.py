@@ -1,6 +1,6 @@
-"""The phases of a server's life, for whoever supervises the process.
+"""The lifecycle phases of a server, as reported to a process supervisor.
 
-Invariant: phases follow each other only as `_FOLLOWS` says. So a reload that finishes while the server stops
+Invariant: only the transitions in `_FOLLOWS` occur. For example, a reload that finishes during a shutdown
 does not set the phase back to serving.
 """
 
@@ -10,8 +10,8 @@ import enum
 from collections.abc import Callable
 
 
-class Phase(enum.Enum):
-    """What a server is doing."""
+class ServerPhase(enum.Enum):
+    """A phase in the lifecycle of a server."""
 
     STARTING = "starting"
     SERVING = "serving"
@@ -20,21 +20,21 @@ class Phase(enum.Enum):
 
 
 _FOLLOWS = {
-    Phase.STARTING: (Phase.SERVING, Phase.STOPPING),
-    Phase.SERVING: (Phase.RELOADING, Phase.STOPPING),
-    Phase.RELOADING: (Phase.SERVING, Phase.STOPPING),
-    Phase.STOPPING: (),
+    ServerPhase.STARTING: (ServerPhase.SERVING, ServerPhase.STOPPING),
+    ServerPhase.SERVING: (ServerPhase.RELOADING, ServerPhase.STOPPING),
+    ServerPhase.RELOADING: (ServerPhase.SERVING, ServerPhase.STOPPING),
+    ServerPhase.STOPPING: (),
 }
 
 
 class Lifecycle:
     """The current phase. `changed` is called with each new one."""
 
-    def __init__(self, changed: Callable[[Phase], None] | None = None) -> None:
-        self.phase = Phase.STARTING
+    def __init__(self, changed: Callable[[ServerPhase], None] | None = None) -> None:
+        self.phase = ServerPhase.STARTING
         self._changed = changed
 
-    def enter(self, phase: Phase) -> None:
+    def enter(self, phase: ServerPhase) -> None:
         """Enter a phase. Does nothing if it cannot follow the current one."""
         if phase in _FOLLOWS[self.phase]:
             self.phase = phase

@@ -1,14 +1,14 @@
 """The problems that keep a partition from storing messages or from being read.
 
 `/readyz`, `cluster status`, `stream info`, `top`, metrics and the errors of publishers and subscribers all
-show the partition's `Problem`. They have no reasons of their own, so they cannot contradict each other.
+show the partition's `Problem`, so they cannot contradict each other.
 
-`FAULTS` lists all known faults: what publishers and subscribers get meanwhile, and what ends the fault. None
-needs a restart unless it says so. A state that somebody has requested is not a fault: a paused or readonly
-partition has no `Problem`. Damaged offsets are a `Problem`, although everything else can be stored and read.
+No problem requires a restart unless its advice says so. A state that a user has requested is not a problem: a
+paused or read-only partition has none. Damaged offsets are a problem, although everything else can be stored
+and read, and so is a mirror that does not copy.
 
-`tests/broker/partition_faults.py` causes each fault. For a new fault, add a row there and here. A mirror that
-does not copy has a `Problem`, too (`mirrors/errors.py`), but none of these faults.
+`FAULTS` in `tests/broker/partition_faults.py` lists the known faults, what clients see during each, and what
+ends it. Add a row there for a new fault.
 
 Invariant: a partition without a `Problem` stores published messages and can be read.
 """
@@ -29,7 +29,7 @@ from liftbridge.log import ForeignLogError, LogDamagedError, MissingKeyError
 
 
 class Cause(enum.Enum):
-    """The kinds of problems. The values are names that programs read: keep them."""
+    """The machine-readable cause of a partition's problem. The values are part of the public interface."""
 
     NATS_DOWN = "nats_down"  # no connection to NATS
     NATS_REFUSED = "nats_refused"  # NATS refuses the subscription
@@ -42,15 +42,13 @@ class Cause(enum.Enum):
     TOO_MANY_FILES = "too_many_files"  # the process may open no more files
     TOO_FEW_IN_SYNC = "too_few_in_sync"  # fewer replicas than the minimum ISR are in sync
     NO_LEADER = "no_leader"  # the partition has no leader
-    IDS_FORGOTTEN = "ids_forgotten"  # a message that is sent again may be stored twice
+    IDS_FORGOTTEN = "ids_forgotten"  # message ids were evicted, so a retried message may be stored twice
     MIRROR_UNREACHABLE = "mirror_unreachable"  # the source of a mirror does not answer, or cannot be read
     MIRROR_REFUSED = "mirror_refused"  # the source does not accept the login, or this server has none
     MIRROR_SOURCE_GONE = "mirror_source_gone"  # the stream was deleted in the source
     MIRROR_DIVERGED = "mirror_diverged"  # the source has lost messages that the mirror has
-    MIRROR_STOPPED = "mirror_stopped"  # a promotion has not ended, or the mirror cannot store what it gets
-    MIRROR_STATE_STALE = (
-        "mirror_state_stale"  # a mirror copies messages, but not its source's consumers or settings
-    )
+    MIRROR_STOPPED = "mirror_stopped"  # a promotion is unfinished, or the mirror cannot store messages
+    MIRROR_STATE_STALE = "mirror_state_stale"  # messages are copied, but consumer state or settings are not
 
 
 @dataclass(frozen=True)
@@ -58,7 +56,7 @@ class Problem:
     """A reason why a partition cannot store messages or cannot be read.
 
     Attributes:
-        reason: the description for people.
+        reason: a human-readable description.
         advice: what an operator has to do. Empty if the server recovers by itself.
         stores: whether messages are stored nevertheless.
         reads: whether stored messages can be read nevertheless.
@@ -80,99 +78,15 @@ class Source(enum.Enum):
     """The sources of the problems of a partition with a usable log. Each has at most one at a time."""
 
     SUBSCRIPTION = "subscription"  # NATS does not deliver
-    MORE_SUBJECTS = "more subjects"  # it delivers the first subject, but not all others
+    MORE_SUBJECTS = "more subjects"  # NATS delivers the first subject, but not all others
     WRITES = "writes"  # the log can be read, but not written
     DAMAGE = "damage"  # some offsets are damaged
     DIFFERENCE = "difference"  # replicas have different messages
     METADATA = "metadata"  # too few replicas in sync, or no leader
     IDS = "ids"  # not all ids of messages are known
     MIRROR = "mirror"  # a mirror does not copy
-    MIRROR_STATE = "mirror state"  # it does not copy what the stream has besides messages
+    MIRROR_STATE = "mirror state"  # a mirror does not copy consumer state or settings
 
-
-@dataclass(frozen=True)
-class Fault:
-    """A way in which a partition becomes unable to store messages or to be read.
-
-    Attributes:
-        cause, stores, reads: as in the `Problem` that it causes.
-        ends: what ends the fault.
-        publishers, subscribers: what they get meanwhile.
-    """
-
-    name: str
-    cause: Cause
-    ends: str
-    stores: bool = False
-    reads: bool = False
-    publishers: str = "a negative ack with the reason"
-    subscribers: str = "messages if they can be read, otherwise INTERNAL with the reason"
-
-
-FAULTS = (
-    Fault(
-        "NATS is gone",
-        Cause.NATS_DOWN,
-        ends="the connection is back",
-        reads=True,
-        publishers="gRPC publishers an error that says so",
-    ),
-    Fault(
-        "NATS refuses the subscription",
-        Cause.NATS_REFUSED,
-        ends="NATS takes the subscription; it is asked every few seconds",
-        reads=True,
-        publishers="gRPC publishers of the leader's server UNKNOWN with the reason; NATS publishers no ack",
-    ),
-    Fault(
-        "less free than streams.disk.min.free",
-        Cause.DISK_FULL,
-        ends="a tenth more than that is free",
-        reads=True,
-    ),
-    Fault(
-        "the file system takes no message",
-        Cause.DISK_FULL,
-        ends="a message or a trial is written",
-        reads=True,
-    ),
-    Fault("no room to open the log", Cause.DISK_FULL, ends="the log opens"),
-    Fault(
-        "the master key is missing",
-        Cause.KEY_MISSING,
-        ends="the key is in the file streams.encryption.old.keys.file, or the server starts with it",
-    ),
-    Fault("too many open files", Cause.TOO_MANY_FILES, ends="the log opens"),
-    Fault(
-        "too many open files for an idle log",
-        Cause.TOO_MANY_FILES,
-        ends="a message or a trial is written",
-    ),
-    Fault("the log cannot be opened", Cause.LOG_UNREADABLE, ends="the log opens"),
-    Fault(
-        "the log is damaged as a whole",
-        Cause.LOG_DAMAGED,
-        ends="somebody restores the files, and the log opens",
-    ),
-    Fault("a write fails", Cause.WRITE_FAILED, ends="a message or a trial is written", reads=True),
-    Fault("an fdatasync fails", Cause.WRITE_FAILED, ends="the log is opened again, which checks the disk"),
-    Fault(
-        "nobody leads the partition",
-        Cause.NO_LEADER,
-        ends="a server with all of its messages is up",
-        publishers="no ack",
-        subscribers='FAILED_PRECONDITION, "nobody leads"',
-    ),
-    Fault(
-        "too few replicas are in sync",
-        Cause.TOO_FEW_IN_SYNC,
-        ends="enough replicas have caught up",
-        stores=True,
-        reads=True,
-        publishers="acks of the policy LEADER; those of ALL wait",
-        subscribers="what was committed before",
-    ),
-)
 
 _BY_ERRNO = {
     errno.ENOSPC: Cause.DISK_FULL,
@@ -189,14 +103,14 @@ _ADVICE = {
 
 
 def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error, and those that it was raised from."""
+    """Yield an error and its chain of causes."""
     while error is not None:
         yield error
         error = error.__cause__
 
 
 def cause_of(error: BaseException, otherwise: Cause) -> Cause:
-    """Return the cause of an error of a log, or of the errors that it was raised from."""
+    """Classify a log error by its chain of causes. Returns `otherwise` if none is recognized."""
     for each in _with_causes(error):
         if isinstance(each, MissingKeyError):
             return Cause.KEY_MISSING
@@ -220,8 +134,7 @@ def _lacks_inodes(error: BaseException) -> bool:
 
 
 def log_problem(reason: str, error: BaseException, otherwise: Cause, *, reads: bool = False) -> Problem:
-    """Return the problem of a partition whose log has raised an error. `reads` says whether the log is still
-    open."""
+    """Return the problem for a log that raised `error`. `reads` is whether the log is still open."""
     cause = cause_of(error, otherwise)
     advice = _ADVICE.get(cause, "")
     if cause is Cause.DISK_FULL and _lacks_inodes(error):
@@ -232,8 +145,7 @@ def log_problem(reason: str, error: BaseException, otherwise: Cause, *, reads: b
 
 
 def leaderless_problem(stream: Stream, model: PartitionModel) -> Problem:
-    """Describe a partition without a leader. The replicas that had all messages may be down, or may have lost
-    their disks."""
+    """Return the problem of a leaderless partition, whose complete replicas are down or have lost data."""
     awaited = model.elr or model.last_known
     if awaited:
         reason = "nobody leads it: no server with all of its messages is up"

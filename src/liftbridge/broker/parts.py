@@ -1,8 +1,8 @@
-"""What the parts of the server have in common, and the state of the whole server.
+"""The base class of the server's services, and the registry that holds the state of the whole server.
 
-`app.py` lists the parts in the order of their start. Each finds those before it in `Parts`, registers its
-answers to other servers with the cluster, and reports its state: what it waits for, its problems, and its
-metrics. It only reads existing counters for that, and never delays the data path.
+`app.py` lists the services in startup order. Each finds the earlier ones in `Parts`, registers its handlers
+for other servers' requests with the cluster, and reports what it is waiting for, its problems and its
+metrics. Reporting only reads existing counters and never delays the data path.
 
 The server does not know about HTTP. It passes `Parts` to an observer, which runs from the start.
 """
@@ -22,8 +22,8 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.net.sockets import Turn
 from liftbridge.util.prometheus import Families
 
-# The server logs what it waits for only if it is the same at two checks. A normal start logs nothing.
-LOOK_SECONDS = 1.0
+# A reason for waiting is logged only if two consecutive checks see it, so a normal startup logs none.
+WAIT_CHECK_INTERVAL = 1.0
 
 logger = logging.getLogger("liftbridge")
 
@@ -47,8 +47,8 @@ class ServerProblem:
     """A problem of the whole server.
 
     Attributes:
-        cause: a name for programs.
-        reason: the problem, for people.
+        cause: a machine-readable name.
+        reason: a human-readable description.
         advice: the remedy. Empty if the problem ends by itself.
         unready: whether clients should use another server.
     """
@@ -63,11 +63,11 @@ class ServerProblem:
 
 
 class Part:
-    """A part of the server. It is created from those before it, and reports its state from then on.
+    """The base class of a server's services. A service is constructed from those that started before it.
 
     Attributes:
-        tasks: cancelled when the part ends.
-        logs_waits: whether it logs itself what it waits for.
+        tasks: the service's nursery, which is cancelled when it stops.
+        logs_waits: whether the service itself logs what it is waiting for.
     """
 
     tasks: trio.Nursery
@@ -77,35 +77,35 @@ class Part:
         pass
 
     async def start(self) -> None:
-        """Start the tasks. Returns when the next part can start."""
+        """Start the service's tasks. Returns when the next service can start."""
 
     async def stop(self) -> None:
-        """Finish the work. Called during an orderly stop, when the parts after this one have ended."""
+        """Finish pending work during a graceful shutdown, after all later services have stopped."""
 
     async def close(self) -> None:
-        """Release what the tasks have used. Always called, after they have ended."""
+        """Release resources. This is always called, after the service's tasks have exited."""
 
     @property
     def wait(self) -> str:
-        """What it waits for, and why. Empty when it does not wait."""
+        """A description of what the service is waiting for; empty if it is not waiting."""
         return ""
 
     def problems(self) -> Iterable[ServerProblem]:
-        """Return its problems that concern the whole server."""
+        """Return the service's current problems that affect the whole server."""
         return ()
 
     def add_metrics(self, found: Families) -> None:
-        """Add its metrics."""
+        """Add the service's metrics to `found`."""
 
 
 AnyPart = TypeVar("AnyPart", bound=Part)
 
 
 class Parts:
-    """The parts of a server that have started, and its state. `parts[Kind]` is the part of a class.
+    """The registry of a server's started services. Index it by class: `parts[Storage]`.
 
     Attributes:
-        turn: the turns of the readers of all connections.
+        turn: the read cycle shared by the readers of all connections.
         serving: whether the server accepts requests of clients.
     """
 
@@ -127,7 +127,7 @@ class Parts:
 
     @asynccontextmanager
     async def running(self, create: Callable[[Parts], Part]) -> AsyncIterator[None]:
-        """Create and start a part, and stop it at the end of the block."""
+        """Create and start a service, and stop it at the end of the block."""
         part = create(self)
         try:
             async with background() as part.tasks:
@@ -152,14 +152,14 @@ class Parts:
         return [problem for part in self for problem in part.problems()]
 
     def _waiting(self) -> Part | None:
-        """Return the first part that waits for something."""
+        """Return the first service that is waiting for something."""
         return next((part for part in self if part.wait), None)
 
     async def log_waits(self) -> None:
         """Log what the server waits for, once for each reason."""
         seen = logged = ""
         while not self.stopping:
-            await trio.sleep(LOOK_SECONDS)
+            await trio.sleep(WAIT_CHECK_INTERVAL)
             waiting = self._waiting()
             before, seen = seen, "" if waiting is None or waiting.logs_waits else waiting.wait
             if not seen:
@@ -170,4 +170,4 @@ class Parts:
 
 
 Observe = Callable[[Parts], Callable[..., Awaitable[None]]]
-"""Returns a task that observes the parts. It raises OSError if it cannot start."""
+"""Returns a task that observes the services. The task raises OSError if it cannot start."""

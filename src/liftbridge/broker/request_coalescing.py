@@ -15,8 +15,8 @@ import trio
 T = TypeVar("T")
 
 
-class _Round(Generic[T]):
-    """The callers that share a result."""
+class _SharedResult(Generic[T]):
+    """The result of one computation, shared by the callers that waited for it."""
 
     __slots__ = ("answer", "error", "made")
 
@@ -32,7 +32,7 @@ class CoalescedCall(Generic[T]):
     def __init__(self, make: Callable[[], Awaitable[T]]) -> None:
         self._make = make
         self._lock = trio.Lock()
-        self._next: _Round[T] = _Round()
+        self._next: _SharedResult[T] = _SharedResult()
 
     async def ask(self) -> T:
         """Return the result. If `make` raises an error, all callers get it."""
@@ -41,7 +41,7 @@ class CoalescedCall(Generic[T]):
             # If a caller is cancelled during the computation, the next waiting caller computes the result.
             if not mine.made:
                 if self._next is mine:
-                    self._next = _Round()
+                    self._next = _SharedResult()
                 try:
                     mine.answer = await self._make()
                 except Exception as error:
@@ -49,4 +49,4 @@ class CoalescedCall(Generic[T]):
                 mine.made = True
         if mine.error is not None:
             raise mine.error
-        return mine.answer  # type: ignore[return-value]  # None only if `make` says so
+        return mine.answer  # type: ignore[return-value]  # None only if `make` returned it

@@ -1,7 +1,7 @@
 """Splits work on thousands of partitions into short slices, so that it does not delay heartbeats.
 
-Tasks that are woken together all run their next step before the event loop checks any socket again. So
-`Pacer` lets a few continue at a time. `BurstLogger` limits the log lines about many partitions.
+Tasks that are woken together all run their next step before the event loop polls any socket again, so `Pacer`
+lets only a few continue at a time. `BurstLogger` limits the log lines about many partitions.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
 
 
 class BurstLogger:
-    """Logs events of many partitions: the first of each second at INFO, the others at DEBUG, and then their
-    number."""
+    """A logger that demotes events beyond `LINES_PER_PERIOD` to DEBUG and later logs how many there were."""
 
     def __init__(self, logger: logging.Logger) -> None:
         self._logger = logger
@@ -43,12 +42,13 @@ class BurstLogger:
         self._count = 0
 
     def info(self, text: str, *values: object) -> None:
-        """Log an event."""
         now = time.monotonic()
         if now - self._since >= PERIOD_SECONDS:
             if self._count > LINES_PER_PERIOD:
                 more = self._count - LINES_PER_PERIOD
-                self._logger.info("%d more have changed their roles; the log level debug lists them", more)
+                self._logger.info(
+                    "%d more partitions have changed their roles; log level debug lists them", more
+                )
             self._since, self._count = now, 0
         self._count += 1
         self._logger.log(logging.INFO if self._count <= LINES_PER_PERIOD else logging.DEBUG, text, *values)
@@ -61,6 +61,6 @@ class Pacer:
         self._slots = trio.Semaphore(PARTITIONS_PER_SLICE)
 
     async def wait(self) -> None:
-        """Wait for the turn of this task."""
+        """Wait until this task may continue."""
         await self._slots.acquire()  # a checkpoint, so the slot is taken until the next iteration
         self._slots.release()

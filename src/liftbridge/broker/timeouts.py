@@ -1,7 +1,7 @@
 """The timeouts with which servers detect each other's failures, derived from `clustering.session.timeout`.
 
 Servers do not agree on the setting: it differs while an operator changes it, and released servers do not have
-it. So it changes only how long a server waits for others, and never what others can expect from this server.
+it. It therefore changes only how long a server waits for others, never what others can expect from it.
 
 Invariants:
 - Heartbeats have the same intervals on every server, so they are frequent enough for every receiver.
@@ -42,7 +42,7 @@ class Timeouts:
 
     @property
     def handover_response(self) -> float:
-        """How long a new leader waits for each answer of its predecessor, which holds messages for it."""
+        """How long a new leader waits for each response from its predecessor, which holds messages for it."""
         return self.session / 3
 
     @property
@@ -62,5 +62,5 @@ class Timeouts:
 
     @property
     def election(self) -> float:
-        """A server starts an election after once to twice this time without a message from the controller."""
+        """The Raft election timeout. An election starts after a random one to two times this much silence."""
         return self.session / 6

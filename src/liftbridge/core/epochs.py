@@ -18,8 +18,8 @@ Epochs = tuple[tuple[int, int], ...]
 def epochs_of(segments: Iterable[Epochs], start_offset: int) -> Epochs:
     """Join the epochs of consecutive segments of a log that begins at `start_offset`.
 
-    Of the epochs that began before it, the last one is kept, as if it began there. An epoch that begins where
-    a later one begins has no offsets. It stays, because followers may ask for it.
+    The last epoch that began before `start_offset` is kept as if it began there. An epoch that begins at the
+    same offset as a later one is empty, but is kept because followers may ask for it.
     """
     joined: list[tuple[int, int]] = []
     for entries in segments:
@@ -35,7 +35,7 @@ def epochs_of(segments: Iterable[Epochs], start_offset: int) -> Epochs:
 def end_of_epoch(epochs: Sequence[tuple[int, int]], epoch: int, next_offset: int) -> tuple[int, int]:
     """Return the largest epoch that is not above `epoch`, and the offset at which it ends.
 
-    An epoch ends where the next one begins, the last one at `next_offset`. A follower repeats the question
+    An epoch ends where the next one begins, and the last one at `next_offset`. A follower repeats the query
     with the result until both logs agree (KIP-279). If all epochs are above `epoch`, the result is -1 and the
     first offset.
     """

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 import trio
 
-from liftbridge.broker.cluster.bootstrap import Search, Wait, decide, find_cluster
+from liftbridge.broker.cluster.bootstrap import ClusterSearch, WaitForCluster, decide, find_cluster
 from liftbridge.broker.cluster.discovery import Announcement
-from liftbridge.broker.cluster.seeding import Seeding
+from liftbridge.broker.cluster.seeding import SeedCandidate
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
@@ -44,7 +44,7 @@ def decided(own="b", *, seed=False, peers=(), announced=None, strangers=None, lo
 
 
 def test_seed_creates_a_cluster_if_there_is_none():
-    assert isinstance(decided(seed=True, looked=False), Wait)
+    assert isinstance(decided(seed=True, looked=False), WaitForCluster)
     assert decided(seed=True) == CreateCluster()
     assert decided(seed=True, announced=announcements(a=None)) == CreateCluster()
 
@@ -61,18 +61,18 @@ def test_first_of_several_new_servers_creates_the_cluster():
     assert decided("a", peers=("b", "c"), announced=announcements(b=None, c=None)) == CreateCluster()
     for own in ("b", "c"):
         others = {name: None for name in "abc" if name != own}
-        assert decided(own, peers=("a", "b", "c"), announced=announcements(**others)) == Wait(
+        assert decided(own, peers=("a", "b", "c"), announced=announcements(**others)) == WaitForCluster(
             "a has to bootstrap the cluster"
         )
 
 
 def test_cluster_is_not_created_before_all_servers_are_found():
     decision = decided("a", peers=("a", "b", "c"), announced=announcements(c=None))
-    assert decision == Wait("b of clustering.raft.bootstrap.peers have not started yet")
+    assert decision == WaitForCluster("b of clustering.raft.bootstrap.peers have not started yet")
 
 
 def test_server_without_bootstrap_settings_waits_for_a_cluster():
-    assert isinstance(decided(announced=announcements(a=None)), Wait)
+    assert isinstance(decided(announced=announcements(a=None)), WaitForCluster)
     assert decided(announced=announcements(a=ONE)) == JoinCluster(ONE, ("a",))
 
 
@@ -86,13 +86,13 @@ def test_two_clusters_in_a_namespace_stop_the_server():
 @pytest.mark.parametrize("arguments", [{"seed": True}, {"peers": ("b",)}])
 def test_cluster_with_another_secret_prevents_bootstrap(arguments):
     strangers = announcements(a=ONE)
-    assert isinstance(decided(seed=True, strangers=strangers, looked=False), Wait)
+    assert isinstance(decided(seed=True, strangers=strangers, looked=False), WaitForCluster)
     with pytest.raises(BootstrapError, match=SECRET_TEXT) as caught:
         decided(strangers=strangers, **arguments)
     assert f"server a at 127.0.0.1:1 runs cluster {ONE}" in str(caught.value)
     # One that is about to join waits. Its own cluster counts, whoever else is there.
     decision = decided(strangers=strangers)
-    assert isinstance(decision, Wait) and SECRET_TEXT in decision.reason
+    assert isinstance(decision, WaitForCluster) and SECRET_TEXT in decision.reason
     assert decided(strangers=strangers, announced=announcements(c=OTHER), **arguments) == JoinCluster(
         OTHER, ("c",)
     )
@@ -114,7 +114,7 @@ class Hearing:
         if self.steps:
             self.announced = self.steps.pop(0)
 
-    async def wait_news(self) -> None:
+    async def wait_for_announcement(self) -> None:
         await trio.lowlevel.checkpoint()
 
 
@@ -134,7 +134,7 @@ async def search(data, hearing, clusters, **arguments):
 
     with trio.fail_after(30):
         decision = await find_cluster(
-            data, hearing, cluster_of, Search(), **{"seeding": None, "peers": (), **arguments}
+            data, hearing, cluster_of, ClusterSearch(), **{"seeding": None, "peers": (), **arguments}
         )
     return decision, asked
 
@@ -172,15 +172,15 @@ class Around:
 class Silent(Hearing):
     """Nobody answers before the time is up."""
 
-    async def wait_news(self) -> None:
+    async def wait_for_announcement(self) -> None:
         await trio.sleep_forever()
 
-    async def nobody_hears(self, presence: Around) -> bool:
+    async def announce_and_check_alone(self, presence: Around) -> bool:
         return await presence.is_alone_on("", b"")
 
 
 async def seeded(data, hearing, clusters, around):
-    seeding = Seeding("b", around, hearing)
+    seeding = SeedCandidate("b", around, hearing)
     await seeding.begin()
     decision, asked = await search(data, hearing, clusters, seeding=seeding)
     return decision, asked, seeding.claim

@@ -3,11 +3,11 @@
 import pytest
 import trio
 
-from liftbridge.broker.cluster.clock_skew import ClockSkew
+from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
 from liftbridge.broker.metadata.forwarding import UnreachableError
 
 
-def servers(ahead: dict[str, float], delay: float = 0) -> dict[str, ClockSkew]:
+def servers(ahead: dict[str, float], delay: float = 0) -> dict[str, ClockSkewMonitor]:
     """Servers whose clocks are so many seconds ahead. One more, `old`, does not know the request."""
 
     async def ask(server: str, kind: str, payload: bytes) -> bytes:
@@ -17,7 +17,7 @@ def servers(ahead: dict[str, float], delay: float = 0) -> dict[str, ClockSkew]:
         return await found[server].answer(payload)
 
     found = {
-        name: ClockSkew(
+        name: ClockSkewMonitor(
             lambda name=name: {*ahead, "old"} - {name},
             ask,
             lambda name=name: round((trio.current_time() + ahead[name]) * 1e9),

@@ -53,7 +53,7 @@ async def around(tmp_path):
 
 async def wait_announced(discovery: Discovery, *names: str) -> None:
     while not set(names) <= discovery.announced.keys():
-        await discovery.wait_news()
+        await discovery.wait_for_announcement()
 
 
 async def test_new_server_and_members_discover_each_other(tmp_path):
@@ -74,7 +74,7 @@ async def test_discovery_ends_at_once_without_responders(tmp_path):
         await servers.discovery(announcement("b"))  # it belongs to no cluster either
         await own.ask()
         while not own.nobody:
-            await own.wait_news()
+            await own.wait_for_announcement()
 
 
 async def test_last_announcement_replaces_earlier_ones(tmp_path):
@@ -84,7 +84,7 @@ async def test_last_announcement_replaces_earlier_ones(tmp_path):
         await wait_announced(own, "b")
         await (await servers.discovery(announcement("b", CLUSTER, 9293))).ask()
         while own.announced["b"].cluster_id is None:
-            await own.wait_news()
+            await own.wait_for_announcement()
         assert own.announced["b"] == announcement("b", CLUSTER, 9293)
 
 
@@ -99,7 +99,7 @@ async def test_older_server_with_same_id_is_detected(tmp_path, caplog):
         assert own.duplicate is None, "later versions look for each other"
         await (await servers.discovery(announcement("a", port=9293))).ask()
         while own.duplicate is None:
-            await own.wait_news()
+            await own.wait_for_announcement()
         assert "another server runs under the id of this one, a, at 127.0.0.1:9293" in caplog.text
 
 
@@ -142,7 +142,7 @@ async def test_memory_for_unknown_servers_is_bounded(tmp_path, monkeypatch):
 
 
 async def test_rate_of_answers_is_limited(tmp_path, monkeypatch):
-    monkeypatch.setattr(discovery_module, "ANSWER_SECONDS", 3600)
+    monkeypatch.setattr(discovery_module, "MIN_ANNOUNCE_INTERVAL", 3600)
     async with around(tmp_path) as servers:
         own = await servers.discovery(announcement("a"))
         await servers.discovery(announcement("b", CLUSTER), member=True)

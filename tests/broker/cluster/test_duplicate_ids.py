@@ -11,7 +11,7 @@ import trio
 from harness import Nats
 
 from liftbridge.broker.cluster import duplicate_ids as module
-from liftbridge.broker.cluster.duplicate_ids import DuplicateError, Duplicates
+from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError
 from liftbridge.native._wire import CollectingSink
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.net.nats.connection import NatsConnection
@@ -37,20 +37,20 @@ class Runs:
         await connection.wait_connected()
         return connection
 
-    async def make(self, incarnation: uuid.UUID, secret: bytes = b"") -> Duplicates:
+    async def make(self, incarnation: uuid.UUID, secret: bytes = b"") -> DuplicateIdDetector:
         async def who_is(server_id: str, address: tuple[str, int]) -> uuid.UUID | None:
             found = uuid.UUID(int=address[1])
             return found if server_id == "one" and found in self.reached else None
 
         address = ("127.0.0.1", incarnation.int)
         connection = await self.connection()
-        return Duplicates(connection, "test", "one", incarnation, address, secret, who_is)
+        return DuplicateIdDetector(connection, "test", "one", incarnation, address, secret, who_is)
 
-    async def run(self, run: Duplicates) -> None:
+    async def run(self, run: DuplicateIdDetector) -> None:
         """Watch for other servers. When this ends, `ended` has the reason, and requests get no answer."""
         try:
             await run.run()
-        except DuplicateError as error:
+        except DuplicateIdError as error:
             self.ended[uuid.UUID(bytes=run._incarnation)] = str(error)
 
     async def wait_ended(self) -> None:
@@ -71,14 +71,14 @@ async def test_second_server_stops_and_names_the_first(tmp_path, secret):
     async with runs(tmp_path) as found:
         await (await found.make(LOW, secret)).claim()
         for _ in range(2):
-            with pytest.raises(DuplicateError) as caught:
+            with pytest.raises(DuplicateIdError) as caught:
                 await (await found.make(HIGH, secret)).claim()
             since = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC"
             assert re.search(f"server one runs already, at 127.0.0.1:1 since {since}", str(caught.value))
 
 
 async def test_restarted_server_does_not_wait_for_itself(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "SILENCE_SECONDS", 3600)
+    monkeypatch.setattr(module, "PROBE_TIMEOUT", 3600)
     async with runs(tmp_path) as found:
         outer = found.nursery
         async with trio.open_nursery() as found.nursery:
@@ -109,8 +109,8 @@ async def _listened_to(found: Runs) -> bool:
 @pytest.mark.parametrize("order", ORDERS)
 async def test_silent_server_counts_as_gone_until_it_returns(tmp_path, monkeypatch, order):
     """A suspended process keeps running when a copy has started meanwhile."""
-    monkeypatch.setattr(module, "SILENCE_SECONDS", 0.05)
-    monkeypatch.setattr(module, "WATCH_SECONDS", 0.05)
+    monkeypatch.setattr(module, "PROBE_TIMEOUT", 0.05)
+    monkeypatch.setattr(module, "PROBE_INTERVAL", 0.05)
     async with runs(tmp_path) as found:
         first = await found.make(order[0])
         await first.claim()
@@ -127,15 +127,15 @@ async def test_silent_server_counts_as_gone_until_it_returns(tmp_path, monkeypat
 
 
 async def test_one_of_two_simultaneous_servers_keeps_running(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "WATCH_SECONDS", 0.05)
+    monkeypatch.setattr(module, "PROBE_INTERVAL", 0.05)
     async with runs(tmp_path) as found:
         found.reached = {LOW, HIGH}
         both = [await found.make(incarnation) for incarnation in (LOW, HIGH)]
 
-        async def start(run: Duplicates) -> None:
+        async def start(run: DuplicateIdDetector) -> None:
             try:
                 await run.claim()
-            except DuplicateError as error:
+            except DuplicateIdError as error:
                 found.ended[uuid.UUID(bytes=run._incarnation)] = str(error)
             else:
                 await found.run(run)
@@ -152,8 +152,8 @@ async def test_one_of_two_simultaneous_servers_keeps_running(tmp_path, monkeypat
 
 
 async def test_forged_message_without_secret_stops_no_server(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(module, "SILENCE_SECONDS", 0.05)
-    monkeypatch.setattr(module, "WATCH_SECONDS", 0.05)
+    monkeypatch.setattr(module, "PROBE_TIMEOUT", 0.05)
+    monkeypatch.setattr(module, "PROBE_INTERVAL", 0.05)
     async with runs(tmp_path) as found:
         first, second = await found.make(LOW), await found.make(HIGH)
         await first.claim()
@@ -170,7 +170,7 @@ async def test_forged_message_without_secret_stops_no_server(tmp_path, monkeypat
 
 
 async def test_server_without_secret_does_not_prevent_a_start(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(module, "SILENCE_SECONDS", 0.2)
+    monkeypatch.setattr(module, "PROBE_TIMEOUT", 0.2)
     async with runs(tmp_path) as found:
         await (await found.make(LOW, b"guessed")).claim()
         await (await found.make(HIGH, SECRET)).claim()
@@ -180,7 +180,7 @@ async def test_server_without_secret_does_not_prevent_a_start(tmp_path, monkeypa
 async def test_copy_without_secret_stops(tmp_path):
     async with runs(tmp_path) as found:
         await (await found.make(LOW, SECRET)).claim()
-        with pytest.raises(DuplicateError):
+        with pytest.raises(DuplicateIdError):
             await (await found.make(HIGH)).claim()
 
 
@@ -198,10 +198,10 @@ async def test_garbage_stops_no_server(tmp_path):
 
 
 async def test_server_starts_without_permission_to_publish(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(module, "SILENCE_SECONDS", 3600)
+    monkeypatch.setattr(module, "PROBE_TIMEOUT", 3600)
     user = '{user: u, password: p, permissions: {publish: {deny: "*.servers.id.>"}}}'
     async with runs(tmp_path, f"authorization {{users: [{user}]}}\nno_auth_user: u") as found:
         run = await found.make(LOW)
         await run.claim()
-        assert "it is not noticed when another server runs under the id of this one" in caplog.text
+        assert "id cannot be detected" in caplog.text
         await run.run()  # it ends: there is nothing to look for

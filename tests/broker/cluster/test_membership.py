@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.broker.cluster.membership import Add, Demote, Promote, Remove, changes
+from liftbridge.broker.cluster.membership import AddLearner, DemoteVoter, PromoteLearner, RemoveNode, changes
 from liftbridge.core.metadata.broker_operations import Ended
 from liftbridge.core.metadata.brokers import Broker, BrokerState
 from liftbridge.core.raft import Members
@@ -41,35 +41,40 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
     [
         (members([1]), {}, 0, []),
         (members([1]), brokers(a=(1, ACTIVE)), 0, []),
-        (members([1]), brokers(a=(1, ACTIVE), b=(2, FENCED)), 0, [Add(2)]),
+        (members([1]), brokers(a=(1, ACTIVE), b=(2, FENCED)), 0, [AddLearner(2)]),
         (members([1], [2]), brokers(a=(1, ACTIVE), b=(2, FENCED)), 0, []),
-        (members([1], [2, 3]), THREE, 0, [Promote(2), Promote(3)]),
-        (members([1, 2], [3]), THREE, 0, [Promote(3)]),
+        (members([1], [2, 3]), THREE, 0, [PromoteLearner(2), PromoteLearner(3)]),
+        (members([1, 2], [3]), THREE, 0, [PromoteLearner(3)]),
         # A second vote would only mean that both are needed.
         (members([1], [2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, []),
         (members([1, 2, 3], [4]), THREE | brokers(d=(4, ACTIVE)), 0, []),
         # But the first one is to go.
-        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, [Promote(2)]),
+        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, [PromoteLearner(2)]),
         (members([1], [2, 3]), THREE, 2, []),
-        (members([1, 2], [3]), THREE, 3, [Promote(3)]),
+        (members([1, 2], [3]), THREE, 3, [PromoteLearner(3)]),
         (members([1, 2, 3]), THREE, 0, []),
         # A disk was replaced: the node that it was goes first.
-        (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(20, FENCED), c=(3, ACTIVE)), 0, [Remove(2), Add(20)]),
+        (
+            members([1, 2, 3]),
+            brokers(a=(1, ACTIVE), b=(20, FENCED), c=(3, ACTIVE)),
+            0,
+            [RemoveNode(2), AddLearner(20)],
+        ),
         # A broker has gone for good.
-        (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(2, REMOVED), c=(3, ACTIVE)), 0, [Remove(2)]),
+        (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(2, REMOVED), c=(3, ACTIVE)), 0, [RemoveNode(2)]),
         # One that is dead has a vote that another could use.
-        (members([1, 2], [3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 2, [Demote(2)]),
+        (members([1, 2], [3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 2, [DemoteVoter(2)]),
         (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 3, []),
         # The leader stays, whatever is known of it: it was begun before brokers registered.
         (members([1, 2, 3]), brokers(b=(2, ACTIVE), c=(3, ACTIVE)), 0, []),
         # A removal has left an even number.
-        (members([1, 2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, [Demote(2)]),
-        (members([1, 2, 3, 4]), THREE | brokers(d=(4, ACTIVE)) | drained(b=2), 0, [Demote(2)]),
+        (members([1, 2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, [DemoteVoter(2)]),
+        (members([1, 2, 3, 4]), THREE | brokers(d=(4, ACTIVE)) | drained(b=2), 0, [DemoteVoter(2)]),
         (members([1, 2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, []),
         # The only voter has a successor whatever the limit is.
-        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 1, [Promote(2)]),
+        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 1, [PromoteLearner(2)]),
         # Without the drained one, the dead one would cost the majority.
-        (members([1, 2, 3]), brokers(a=(1, ACTIVE), c=(3, FENCED)) | drained(b=2), 0, [Demote(3)]),
+        (members([1, 2, 3]), brokers(a=(1, ACTIVE), c=(3, FENCED)) | drained(b=2), 0, [DemoteVoter(3)]),
     ],
 )
 def test_next_membership_change_depends_on_registered_brokers(who, registered, most, wanted):
@@ -115,8 +120,8 @@ def changed(who: Members, change) -> Members:
     voters, learners = set(who.voters), set(who.learners)
     voters.discard(change.node)
     learners.discard(change.node)
-    if isinstance(change, Promote):
+    if isinstance(change, PromoteLearner):
         voters.add(change.node)
-    elif isinstance(change, Add | Demote):
+    elif isinstance(change, AddLearner | DemoteVoter):
         learners.add(change.node)
     return members(voters, learners)

@@ -9,7 +9,7 @@ from nats_connections import connected, start
 from waiting import until_async
 
 from liftbridge.broker.cluster import nats_paths
-from liftbridge.broker.cluster.nats_paths import NatsPaths
+from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
 from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.net.nats.gaps import Gaps
 
@@ -80,12 +80,12 @@ def paths(broker, connection, everybody, gaps):
     def others():
         return everybody.keys() - {broker}
 
-    return NatsPaths(broker, others, connection, connection, "a-b.ack", ask, gaps)
+    return NatsRouteMonitor(broker, others, connection, connection, "a-b.ack", ask, gaps)
 
 
 async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, monkeypatch):
-    monkeypatch.setattr(nats_paths, "CHECK_SECONDS", 0.05)
-    monkeypatch.setattr(nats_paths, "ARRIVAL_SECONDS", 0.5)
+    monkeypatch.setattr(nats_paths, "PROBE_INTERVAL", 0.05)
+    monkeypatch.setattr(nats_paths, "PROBE_TIMEOUT", 0.5)
     async with (
         two_servers(tmp_path, nursery) as (first, second, network),
         connected(first.url) as one,

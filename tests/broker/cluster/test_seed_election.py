@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from liftbridge.broker.cluster.seed_election import GONE_SECONDS, SILENCE_SECONDS, SeedElection
+from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SILENCE_SECONDS, SeedElection
 
 SECONDS = 60.0
 
@@ -39,7 +39,7 @@ class Seed:
         if self.listens or now >= self.again:
             self.nats.listeners.add(self.name)
             self.sole = self.nats.sole(self.name)
-        rivals = {name: claims for name, (when, claims) in self.heard.items() if when >= now - GONE_SECONDS}
+        rivals = {name: claims for name, (when, claims) in self.heard.items() if when >= now - SEED_EXPIRY}
         step = self.election.step(now, sole=self.sole, rivals=rivals)
         if not step.listens:
             self.nats.listeners.discard(self.name)

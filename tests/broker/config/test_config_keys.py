@@ -1,4 +1,4 @@
-"""docs/reference/configuration.md contains every key with its real default."""
+"""The configuration reference contains every key with its real type and default."""
 
 import re
 from dataclasses import replace
@@ -8,14 +8,18 @@ import pytest
 import yaml
 
 from liftbridge.broker.config import ConfigError, all_keys, load
+from liftbridge.broker.config.reference import documented_keys
 from liftbridge.cli.flags import help_text
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
-ROWS = re.findall(r"^\| `([a-z.]+)` \| [a-z:]+ \| (.+?) \|", DOCUMENT, re.MULTILINE)
+KEYS = [row for _, rows in documented_keys() for row in rows]
+ROWS = [(row.key, row.default) for row in KEYS]
 
 
 def test_every_key_has_one_row() -> None:
     assert sorted(key for key, _ in ROWS) == sorted(all_keys())
+    assert all(row.description.endswith(".") and "|" not in row.description for row in KEYS)
+    assert sorted(re.findall(r"^\| `([a-z.]+)` \| [a-z:]+ \|", DOCUMENT, re.MULTILINE)) == sorted(all_keys())
 
 
 @pytest.mark.parametrize(("key", "default"), ROWS)
@@ -60,8 +64,7 @@ def accepts(key: str, value: str) -> bool:
 
 
 def test_documented_types_are_real() -> None:
-    types = dict(re.findall(r"^\| `([a-z.]+)` \| ([a-z:]+) \|", DOCUMENT, re.MULTILINE))
-    for key, kind in types.items():
+    for key, kind, _, _ in KEYS:
         if kind in ("int", "duration"):
             assert accepts(key, "30s") == (kind == "duration"), key
         if kind == "duration" or ".bytes" in key:

@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.broker.config import values
-from liftbridge.broker.config.values import ConfigError, Kind, ListenAddress, Raw, Setting
+from liftbridge.broker.config.values import ConfigError, ListenAddress, Raw, Setting, ValueType
 from liftbridge.util.quantities import DAY, HOUR, MINUTE, parse_duration, parse_size
 
 
-def read(kind: Kind, raw: Raw) -> object:
+def read(kind: ValueType, raw: Raw) -> object:
     return kind.read("some.key", Setting(raw, "a file, line 7"))
 
 
@@ -296,7 +296,7 @@ ALL_KINDS = [
     | st.lists(st.text(), max_size=3).map(tuple)
     | st.from_regex(r"[-+]?[0-9.]{1,5}[a-z\u00b5]{0,3}")
 )
-def test_random_text_is_parsed_or_rejected(kind: Kind, raw: Raw) -> None:
+def test_random_text_is_parsed_or_rejected(kind: ValueType, raw: Raw) -> None:
     try:
         read(kind, raw)
     except ConfigError as error:

@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
-from liftbridge.broker.datadir.replica_inventory import Inventory
+from liftbridge.broker.datadir.replica_inventory import ReplicaInventory
 from liftbridge.core.metadata.broker_operations import FenceBroker, RegisterBroker, UnfenceBroker
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStream
@@ -68,16 +68,16 @@ def test_only_deleted_streams_are_cleaned_up(tmp_path, caplog):
 def test_missing_replica_files_are_detected(tmp_path, loss):
     streams = cluster(replicas=("a", "b")).streams.values()
     directory = tmp_path / "streams" / str(STREAM) / "0"
-    inventory = Inventory(tmp_path, "a", ())
+    inventory = ReplicaInventory(tmp_path, "a", ())
     inventory.look(streams)
-    assert not Inventory(tmp_path, "a", streams).lost, "it has never had files"
+    assert not ReplicaInventory(tmp_path, "a", streams).lost, "it has never had files"
     directory.mkdir(parents=True)
     (directory / "log").write_bytes(b"messages")
     inventory.look(streams)
-    assert not Inventory(tmp_path, "a", streams).lost
+    assert not ReplicaInventory(tmp_path, "a", streams).lost
     (directory / "log").unlink()
     if loss == "directory":
         directory.rmdir()
-    assert Inventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}
+    assert ReplicaInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}
     (tmp_path / "replicas").write_bytes(b"\xff")
-    assert Inventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}, "the metadata tells it as well"
+    assert ReplicaInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}, "the metadata tells it as well"

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 from journals import CLUSTER
 
-from liftbridge.broker.cluster.membership import Membership
+from liftbridge.broker.cluster.membership import RaftMembershipManager
 from liftbridge.broker.cluster.registration import Registration
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.controller import Controller
@@ -79,7 +79,7 @@ class Controllers:
         )
         registration = Registration(controller, record)
         scope = self._scopes[name]
-        membership = Membership(controller.consensus, controller.state, 0)
+        membership = RaftMembershipManager(controller.consensus, controller.state, 0)
         for role in (registration, membership):
             self._nursery.start_soon(self._run_role, role, scope)
         while registration.epoch is None:

@@ -14,7 +14,7 @@ from metadata_cases import create
 from liftbridge.broker.metadata import controller as controller_module
 from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT, OUTCOME_UNKNOWN_TEXT
 from liftbridge.broker.metadata.forwarding import (
-    AnswerError,
+    InvalidResponseError,
     NotControllerError,
     answer,
     answer_not_controller,
@@ -179,7 +179,7 @@ async def test_creator_is_confirmed_although_another_stream_has_the_name(tmp_pat
 
 
 def test_outcome_of_operation_in_a_snapshot_is_unknown(tmp_path):
-    metadata, ahead = controller_module._Metadata(tmp_path), ClusterState()
+    metadata, ahead = controller_module._MetadataStateMachine(tmp_path), ClusterState()
     metadata.apply(1, create("first", 1).encode())
     for index in (1, 2):
         ahead.apply(index, create(f"stream{index}", index))
@@ -204,7 +204,7 @@ async def test_unrepeatable_operation_is_not_retried(tmp_path):
 
 
 async def test_disconnected_server_reports_no_controller(tmp_path, monkeypatch):
-    monkeypatch.setattr(controller_module, "DECISION_SECONDS", 0.5)
+    monkeypatch.setattr(controller_module, "CONTROLLER_TIMEOUT", 0.5)
     async with controllers_of(tmp_path) as controllers:
         leader, asked = await controllers.leader(), await controllers.follower()
         controllers.cut.add(asked)
@@ -340,5 +340,5 @@ def test_answer_has_an_index_or_a_reason():
     with pytest.raises(NotControllerError):
         decode_answer(answer_not_controller())
     for garbage in (b"", b"\xff", b"\x10\x63"):
-        with pytest.raises(AnswerError):
+        with pytest.raises(InvalidResponseError):
             decode_answer(garbage)

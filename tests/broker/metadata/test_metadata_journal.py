@@ -355,7 +355,7 @@ def test_truncated_journal_before_another_is_detected(tmp_path):
     whole = path.read_bytes()
     path.write_bytes(whole[: FIRST + 2 * SECTOR])
     with pytest.raises(
-        JournalError, match="follows a snapshot that is not there, and what is before it ends with entry 6"
+        JournalError, match="follows a snapshot that is not there, and the earlier files end with entry 6"
     ):
         Journal.open(directory)
     # Only the newest journal can end with an unfinished record.

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from journals import CLUSTER, NODE, entry, filled, numbered, read, snapshot_of, state_of
 
-from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered
+from liftbridge.broker.metadata.journal import Journal, JournalError, RecoveredJournal
 from liftbridge.core.raft import Entry, HardState
 
 
-def recovered_from(directory: Path) -> Recovered:
+def recovered_from(directory: Path) -> RecoveredJournal:
     journal, recovered = Journal.open(directory)
     journal.close()
     return recovered
@@ -171,12 +171,12 @@ def prepared(journal: Journal) -> None:
 @pytest.mark.usefixtures("unsynced")
 @pytest.mark.parametrize(("index", "term", "kept"), [(20, 3, 0), (4, 3, 0), (4, 1, 1)])
 def test_crash_while_installing_a_snapshot_leaves_old_or_new_log(tmp_path, index, term, kept):
-    old = Recovered(HardState(3, 5), snapshot_of(2, b"two"), [entry(3), entry(4), entry(5)])
+    old = RecoveredJournal(HardState(3, 5), snapshot_of(2, b"two"), [entry(3), entry(4), entry(5)])
     tail = [entry(5)][:kept]
-    new = Recovered(HardState(3, 5), snapshot_of(index, b"new", term), tail)
-    found: list[Recovered] = []
+    new = RecoveredJournal(HardState(3, 5), snapshot_of(index, b"new", term), tail)
+    found: list[RecoveredJournal] = []
 
-    def check(recovered: Recovered) -> None:
+    def check(recovered: RecoveredJournal) -> None:
         assert recovered in (old, new)
         found.append(recovered)
 
@@ -192,7 +192,7 @@ def test_crash_while_installing_a_snapshot_leaves_old_or_new_log(tmp_path, index
 
 
 def test_crash_while_taking_a_snapshot_loses_nothing(tmp_path):
-    def check(recovered: Recovered) -> None:
+    def check(recovered: RecoveredJournal) -> None:
         index = recovered.snapshot.meta.index
         assert index in (2, 4)
         assert recovered.hard_state == HardState(3, 5)

@@ -13,7 +13,13 @@ from journals import CLUSTER
 
 from liftbridge.broker.metadata import raft_node as consensus_module
 from liftbridge.broker.metadata.journal import Journal, JournalError
-from liftbridge.broker.metadata.raft_node import BusyError, MembersError, NotLeadingError, RaftNode, Role
+from liftbridge.broker.metadata.raft_node import (
+    MembershipChangeError,
+    NotLeadingError,
+    RaftNode,
+    RaftRole,
+    TooManyWaitersError,
+)
 from liftbridge.core.raft import (
     Entry,
     EntryKind,
@@ -317,7 +323,7 @@ async def test_new_node_catches_up_and_becomes_voter(tmp_path):
         for change in (lambda core: core.add_learner(4), lambda core: core.promote(4)):
             try:
                 await nodes.at_leader(lambda leader, change=change: leader.change_members(change))
-            except MembersError as error:  # agreed on, and its leader lost before it could say so
+            except MembershipChangeError as error:  # agreed on, and its leader lost before it could say so
                 assert error.refusal is Refusal.SAME
             await nodes.agree()
         await nodes.propose(b"20")
@@ -339,10 +345,10 @@ async def test_lost_messages_only_cause_delay(tmp_path):
 async def test_invalid_membership_change_is_refused(tmp_path):
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
-        with pytest.raises(MembersError, match="the members are so already"):
+        with pytest.raises(MembershipChangeError, match="the members are so already"):
             await leader.change_members(lambda core: core.add_learner(1))
         follower = next(node for node in nodes.running.values() if node is not leader)
-        with pytest.raises(MembersError, match="this node does not lead"):
+        with pytest.raises(MembershipChangeError, match="this node does not lead"):
             await follower.change_members(lambda core: core.add_learner(4))
 
 
@@ -377,7 +383,7 @@ async def test_wait_for_a_role_ends_when_it_begins(tmp_path):
         while watcher.role.leader != old.core.node_id:
             await watcher.wait_role_change(watcher.role)
         known = watcher.role
-        assert known == Role(old.core.term, old.core.node_id, leads=False)
+        assert known == RaftRole(old.core.term, old.core.node_id, leads=False)
         await nodes.stop(old.core.node_id)
         while (known := await watcher.wait_role_change(known)).leader in (None, old.core.node_id):
             pass
@@ -417,14 +423,14 @@ async def test_number_of_waiting_proposals_is_limited(tmp_path, monkeypatch):
         async def ask(question) -> None:
             try:
                 await question
-            except (NotLeadingError, BusyError) as error:
+            except (NotLeadingError, TooManyWaitersError) as error:
                 refused.append(type(error))
 
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(ask, old.propose(b"lost"))
                 nursery.start_soon(ask, old.read_index())
-        assert refused.count(BusyError) == 4
+        assert refused.count(TooManyWaitersError) == 4
         assert refused.count(NotLeadingError) == 16
         await nodes.propose(b"second")  # without it, the old leader could be elected again with its entries
         nodes.cut.clear()

@@ -14,7 +14,7 @@ import trio.testing
 from calls import TIMEOUT
 from harness import Server, run_command
 
-from liftbridge.broker.lifecycle import Lifecycle, Phase
+from liftbridge.broker.lifecycle import Lifecycle, ServerPhase
 from liftbridge.broker.obs import notify
 
 
@@ -90,15 +90,15 @@ def test_each_phase_is_reported_to_the_service_manager(manager, notifier):
         {"WATCHDOG": "1", "EXTEND_TIMEOUT_USEC": "60000000", "STATUS": "waiting for NATS"},
         {"WATCHDOG": "1", "EXTEND_TIMEOUT_USEC": "60000000"},
     ]
-    lifecycle.enter(Phase.RELOADING)  # the files are read when the server has started
+    lifecycle.enter(ServerPhase.RELOADING)  # the files are read when the server has started
     reasons.clear()
-    lifecycle.enter(Phase.SERVING)
+    lifecycle.enter(ServerPhase.SERVING)
     assert manager.heard() == [{"READY": "1", "STATUS": "serving clients"}]
-    lifecycle.enter(Phase.RELOADING)
+    lifecycle.enter(ServerPhase.RELOADING)
     (reloading,) = manager.heard()
     assert reloading["RELOADING"] == "1" and int(reloading["MONOTONIC_USEC"]) > 0
-    lifecycle.enter(Phase.STOPPING)
-    lifecycle.enter(Phase.SERVING)  # the reload ends too late
+    lifecycle.enter(ServerPhase.STOPPING)
+    lifecycle.enter(ServerPhase.SERVING)  # the reload ends too late
     notifier.turn()
     assert manager.heard() == [{"STOPPING": "1", "STATUS": "stopping"}, {"WATCHDOG": "1"}]
 
@@ -106,7 +106,7 @@ def test_each_phase_is_reported_to_the_service_manager(manager, notifier):
 def test_service_manager_that_does_not_read_delays_nothing(manager, notifier):
     for _ in range(1000):
         notifier.turn()
-    notifier.enter(Phase.SERVING)
+    notifier.enter(ServerPhase.SERVING)
     seen = manager.heard()
     assert 0 < len(seen) < 1000
     notifier.turn()
@@ -149,7 +149,7 @@ def test_abstract_socket_of_the_service_manager_is_supported():
     manager = Manager(f"\0{name}")
     with manager.socket:
         with contextlib.closing(notify.from_environment({"NOTIFY_SOCKET": f"@{name}"})) as notifier:
-            notifier.enter(Phase.SERVING)
+            notifier.enter(ServerPhase.SERVING)
         assert manager.heard()[0]["READY"] == "1"
 
 

@@ -6,7 +6,7 @@ import time
 
 import trio
 
-from liftbridge.broker.obs.stalls import BOUNDS, Stalls
+from liftbridge.broker.obs.stalls import BOUNDS, LoopStallMonitor
 
 
 def hold_the_loop(seconds: float) -> None:
@@ -14,7 +14,7 @@ def hold_the_loop(seconds: float) -> None:
 
 
 async def test_blocked_event_loop_is_detected(nursery, caplog):
-    stalls = Stalls()
+    stalls = LoopStallMonitor()
     nursery.start_soon(stalls.run)
     await trio.sleep(0.1)
     hold_the_loop(1.0)
@@ -30,7 +30,7 @@ async def test_blocked_event_loop_is_detected(nursery, caplog):
 
 async def test_quiet_loop_is_woken_up_less_often(nursery, autojump_clock, monkeypatch):
     delays = []
-    stalls = Stalls()
+    stalls = LoopStallMonitor()
     monkeypatch.setattr(stalls, "note", delays.append)
     nursery.start_soon(stalls.run)
     await trio.sleep(10.01)
@@ -39,7 +39,7 @@ async def test_quiet_loop_is_woken_up_less_often(nursery, autojump_clock, monkey
 
 
 def test_delays_are_counted_in_buckets():
-    stalls = Stalls()
+    stalls = LoopStallMonitor()
     for delay in (0.0, 0.001, 0.0011, 99.0):
         stalls.note(delay)
     assert stalls.counts == [2, 1, *[0] * (len(BOUNDS) - 2), 1]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from liftbridge.broker.replication.fill_rate import FillRate
+from liftbridge.broker.replication.fill_rate import CatchUpThrottle
 
 
 @pytest.mark.parametrize("size", [10, 300, 5000])
 def test_sent_bytes_keep_the_rate(size):
-    rate, now, sent = FillRate(1000), 100.0, 0
+    rate, now, sent = CatchUpThrottle(1000), 100.0, 0
     while now < 200:
         if (delay := rate.delay(now)) > 0:
             now += delay
@@ -19,7 +19,7 @@ def test_sent_bytes_keep_the_rate(size):
 
 
 def test_idle_time_saves_up_little():
-    rate = FillRate(1000)
+    rate = CatchUpThrottle(1000)
     rate.sent(100, 50.0)
     assert rate.delay(50.0) <= 0
     rate.sent(100, 50.0)
@@ -27,6 +27,6 @@ def test_idle_time_saves_up_little():
 
 
 def test_rate_without_limit_has_no_delay():
-    rate = FillRate(0)
+    rate = CatchUpThrottle(0)
     rate.sent(1 << 40, 1.0)
     assert rate.delay(1.0) <= 0

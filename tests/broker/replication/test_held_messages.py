@@ -121,7 +121,7 @@ async def test_each_message_reaches_one_of_two_leaders(tmp_path):
 
 
 async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypatch):
-    monkeypatch.setattr(succession, "MAX_ANSWER_BYTES", 30)
+    monkeypatch.setattr(succession, "MAX_RESPONSE_BYTES", 30)
     async with two(tmp_path) as (old, new):
         keys = [(uuid.UUID(int=number), 0) for number in range(4)]
         for number, key in enumerate(keys):

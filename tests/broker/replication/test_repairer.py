@@ -9,7 +9,7 @@ from log_helpers import open_log
 from repair_helpers import spoil
 from replicas_support import LIMITS, Cluster
 
-from liftbridge.broker.replication.range_transfer import ANSWER_BYTES
+from liftbridge.broker.replication.range_transfer import RESPONSE_BYTES
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ async def test_damage_found_at_start_is_repaired(cluster):
 
 
 async def test_large_batch_is_sent_in_several_answers(tmp_path, nursery):
-    cluster = Cluster(tmp_path, size=ANSWER_BYTES)
+    cluster = Cluster(tmp_path, size=RESPONSE_BYTES)
     await nursery.start(cluster.repairers["s1"].run)
     cluster.lose("s1", 3)
     assert await cluster.repaired("s1", 3)

@@ -6,7 +6,7 @@ import trio
 from replication_cases import STREAM, data, follower, log_of
 
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
-from liftbridge.core.replication.leader_progress import LeaderProgress
+from liftbridge.core.replication.leader_progress import LeaderStallTimer
 
 
 class Followed:
@@ -18,7 +18,7 @@ class Followed:
         self.asked = trio.current_time()
         self.again: list[float] = []
         self._began = self.asked
-        self._watch = LeaderProgress(self.asked)
+        self._watch = LeaderStallTimer(self.asked)
 
     def begin(self) -> None:
         self.asked = trio.current_time()
@@ -30,7 +30,7 @@ class Followed:
         self.machine.receive(data(session=1 + len(self.again)))
 
     def stalled_for(self, now: float) -> float:
-        return self._watch.look(now, answers=self.machine.answered, waits=False, committed=-1)
+        return self._watch.observe(now, answers=self.machine.answered, waits=False, committed=-1)
 
 
 def watched(nursery: trio.Nursery, **times: float) -> tuple[Followed, StalledLeaderDetector]:

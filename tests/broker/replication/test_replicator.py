@@ -162,7 +162,7 @@ async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tm
 
 async def test_high_watermark_goes_with_the_next_batch_and_the_last_one_alone(tmp_path, monkeypatch):
     """A message of its own for each would double the work of both ends."""
-    monkeypatch.setattr(followers, "COMMIT_SECONDS", 3600.0)
+    monkeypatch.setattr(followers, "WATERMARK_DELAY", 3600.0)
     async with replicating() as (replicator, link):
         led = Led(tmp_path, 0, "s1")
         leading = replicator.lead(led)
@@ -182,8 +182,8 @@ async def test_high_watermark_goes_with_the_next_batch_and_the_last_one_alone(tm
 
         for offset in range(5):
             await replicate(offset)
-        told = [(len(data.batches), data.high_watermark) for data in come]
-        assert told[-5:] == [(0, 0), (1, 0), (1, 1), (1, 2), (1, 3)], "only the first is told at once"
+        last_sent = [(len(data.batches), data.high_watermark) for data in come]
+        assert last_sent[-5:] == [(0, 0), (1, 0), (1, 1), (1, 2), (1, 3)], "only the first is told at once"
 
         monkeypatch.undo()
         monkeypatch.setattr(replicator._led, "_committed_sent", math.inf)  # none is told at once

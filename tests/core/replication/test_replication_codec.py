@@ -14,12 +14,12 @@ from liftbridge.core.replication.codec import MAX_NUMBER, CodecError, FollowerCo
 from liftbridge.core.replication.messages import (
     Accepted,
     Batch,
-    BeginAt,
     Data,
     Diverging,
     Fence,
     Fenced,
     FetchPosition,
+    LogStartAhead,
 )
 
 KEYS = [(uuid.UUID(int=stream), partition) for stream in (1, 2) for partition in (0, 3)]
@@ -46,7 +46,7 @@ def datas(draw):
 ANSWERS = st.one_of(
     st.builds(Accepted, NUMBERS, NUMBERS, st.integers(-1, MAX_NUMBER)),
     st.builds(Diverging, NUMBERS, NUMBERS, st.integers(-1, MAX_NUMBER), NUMBERS),
-    st.builds(BeginAt, NUMBERS, NUMBERS, NUMBERS),
+    st.builds(LogStartAhead, NUMBERS, NUMBERS, NUMBERS),
     st.builds(Fenced, NUMBERS, NUMBERS, st.sampled_from(Fence)),
 )
 STEPS = st.lists(

@@ -18,7 +18,7 @@ from liftbridge.core.replication.follower import (
     Truncate,
     Wait,
 )
-from liftbridge.core.replication.messages import NEVER, Accepted, BeginAt, Diverging, Fence, Fenced
+from liftbridge.core.replication.messages import NEVER, Accepted, Diverging, Fence, Fenced, LogStartAhead
 
 # -- appending
 
@@ -158,7 +158,7 @@ def test_epoch_start_without_records_is_truncated():
 def test_log_that_ends_below_leader_log_start_is_dropped():
     log = log_of((2, 6))
     machine = follower(log, high_watermark=5)
-    assert machine.receive(BeginAt(EPOCH, 1, 20)) == Restart(20)
+    assert machine.receive(LogStartAhead(EPOCH, 1, 20)) == Restart(20)
     log.restart(20)
     fetch = machine.begin()
     assert (fetch.next_offset, fetch.last_epoch, fetch.log_start) == (20, 0, 20)
@@ -166,7 +166,7 @@ def test_log_that_ends_below_leader_log_start_is_dropped():
 
 def test_log_that_reaches_leader_log_start_is_kept():
     machine = follower(log_of((2, 6)), high_watermark=5)
-    assert machine.receive(BeginAt(EPOCH, 1, 4)) == Refetch()
+    assert machine.receive(LogStartAhead(EPOCH, 1, 4)) == Refetch()
     assert machine.begin().next_offset == 6
 
 

@@ -7,7 +7,7 @@ from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, s
 
 from liftbridge.core.replication.acks import AckLimits
 from liftbridge.core.replication.lease import Lease
-from liftbridge.core.replication.messages import Accepted, Batch, BeginAt, Diverging, Fence, Fenced
+from liftbridge.core.replication.messages import Accepted, Batch, Diverging, Fence, Fenced, LogStartAhead
 
 # -- comparing
 
@@ -55,7 +55,7 @@ def test_follower_below_log_start_restarts_there():
     log = log_of((2, 4), (2, 2))
     log.retain(4)
     machine = leader(log)
-    assert machine.handle_fetch(said("b", 3, 2), 0.0) == BeginAt(EPOCH, 1, 4)
+    assert machine.handle_fetch(said("b", 3, 2), 0.0) == LogStartAhead(EPOCH, 1, 4)
     assert machine.handle_fetch(said("b", 4, 2, session=2), 0.0) == Accepted(EPOCH, 2, -1)
 
 
@@ -78,7 +78,7 @@ def test_follower_restarts_when_retention_removes_unsent_records():
     machine = leader(log, ("a",), min_isr=1)
     machine.handle_fetch(said("b", 2, 2), 0.0)
     log.retain(4)
-    assert machine.handle_fetch(said("b", 2, 2), 1.0) == BeginAt(EPOCH, 1, 4)
+    assert machine.handle_fetch(said("b", 2, 2), 1.0) == LogStartAhead(EPOCH, 1, 4)
 
 
 def test_empty_follower_log_matches_anywhere_in_leader_log():

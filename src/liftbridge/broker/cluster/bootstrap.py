@@ -6,16 +6,16 @@ cluster. Unlike the original, a server first looks for an existing cluster throu
 it whatever its configuration says. A server with a new disk can therefore be started with its usual command.
 It becomes a new Raft node, so it cannot vote twice in a term.
 
-Several servers may be seeds, and start together. They elect the one that creates the cluster
-(`seed_election.py`). Of the servers in `clustering.raft.bootstrap.peers`, the one with the lowest id creates
-it, when it has found all others and none of them belongs to a cluster. The others then join it. A server
-waits without a time limit and reports what it waits for.
+Several servers may be seeds and start together. They elect the one that creates the cluster
+(`seed_election.py`). With `clustering.raft.bootstrap.peers`, the server with the lowest id creates the
+cluster once it has found all the others and none of them belongs to a cluster. A server waits without a
+timeout and reports what it is waiting for.
 
 Invariants:
 - A server joins a cluster only after it has connected to a member that confirms the cluster id. An
   announcement alone is not enough.
-- No server creates a cluster where another one answers, whatever its secret. Both would use the same NATS
-  subjects, and mix their cursors and events.
+- No server creates a cluster in a namespace where another cluster responds, even one with a different secret.
+  Both would use the same NATS subjects and mix up their cursors and events.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.cluster.discovery import ASK_SECONDS, Announcement, Discovery
-from liftbridge.broker.cluster.seeding import Seeding
+from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, Announcement, Discovery
+from liftbridge.broker.cluster.seeding import SeedCandidate
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import BootstrapError, CreateCluster, JoinCluster
 
 # How long a server waits for announcements of a cluster with another secret.
-LOOK_SECONDS = 3.0
-# A server that was announced and does not answer for this time is gone. It may need a while to start.
-GONE_SECONDS = 60.0
-REMIND_SECONDS = 10.0
+SEARCH_TIMEOUT = 3.0
+# An announced server counts as gone after this much silence. It may need a while to start.
+ANNOUNCEMENT_EXPIRY = 60.0
+FOREIGN_CLUSTER_CHECK_INTERVAL = 10.0
 _LOOKING = "looking for an existing cluster"
 
 
@@ -45,19 +45,18 @@ class NotAcceptedError(BootstrapError):
 
 
 @dataclass(frozen=True)
-class Wait:
-    """The server cannot decide yet. `reason` says what is missing."""
+class WaitForCluster:
+    """The bootstrap decision to keep waiting, for the given `reason`."""
 
     reason: str
 
 
-Decision: TypeAlias = CreateCluster | JoinCluster | Wait
+Decision: TypeAlias = CreateCluster | JoinCluster | WaitForCluster
 
 
 @dataclass
-class Search:
-    """The progress of the search for a cluster. `reason` says what it waits for, and is empty once a cluster
-    is found."""
+class ClusterSearch:
+    """The status of the search for a cluster. `reason` is what the server is waiting for, if anything."""
 
     reason: str = ""
 
@@ -76,7 +75,7 @@ def decide(
 
     Arguments:
         seed, peers: the configured values.
-        announced, strangers: the other servers that know the secret of this one, and those that do not.
+        announced, strangers: the other servers that know this server's secret, and those that do not.
         looked: whether the server has waited long enough for the announcements of existing servers.
         elected: whether this seed is the one that creates the cluster if there is none.
 
@@ -107,31 +106,33 @@ def decide(
                 f"{text}. A second cluster would use the same NATS subjects: correct the secret to join that "
                 "cluster, or give this server a clustering.namespace of its own"
             )
-        return Wait(text)
+        return WaitForCluster(text)
     if seed:
-        return CreateCluster() if elected else Wait(_LOOKING)
+        return CreateCluster() if elected else WaitForCluster(_LOOKING)
     if not peers:
-        return Wait("no cluster was found; start the first one of a new cluster with --raft-bootstrap-seed")
+        return WaitForCluster(
+            "no cluster was found; start the first one of a new cluster with --raft-bootstrap-seed"
+        )
     missing = sorted(set(peers) - {own_id} - announced.keys())
     if missing:
-        return Wait(f"{', '.join(missing)} of clustering.raft.bootstrap.peers have not started yet")
+        return WaitForCluster(f"{', '.join(missing)} of clustering.raft.bootstrap.peers have not started yet")
     first = min({*peers, own_id})
-    return CreateCluster() if first == own_id else Wait(f"{first} has to bootstrap the cluster")
+    return CreateCluster() if first == own_id else WaitForCluster(f"{first} has to bootstrap the cluster")
 
 
 async def find_cluster(
     data: DataDirectory,
     discovery: Discovery,
     cluster_of: Callable[[str], Awaitable[uuid.UUID | str]],
-    search: Search,
+    search: ClusterSearch,
     *,
-    seeding: Seeding | None,
+    seeding: SeedCandidate | None,
     peers: Collection[str],
 ) -> CreateCluster | JoinCluster:
     """Wait until the server can create or join a cluster, and return which.
 
-    `cluster_of` connects to a server and returns its cluster, or why that failed. `search` gets the reason
-    for waiting. `seeding` is the part of a seed in the election. Raises BootstrapError.
+    `cluster_of` connects to a server and returns its cluster id, or an error message. `search` is updated
+    with the reason for waiting. `seeding` is None unless this server is a seed. Raises BootstrapError.
     """
     began = trio.current_time()
     while True:
@@ -142,9 +143,9 @@ async def find_cluster(
             data.server_id,
             seed=seeding is not None,
             peers=peers,
-            announced=_without_claims(discovery.heard_since(now - GONE_SECONDS)),
+            announced=_without_claims(discovery.heard_since(now - ANNOUNCEMENT_EXPIRY)),
             strangers=discovery.strangers,
-            looked=elected or now >= began + LOOK_SECONDS,
+            looked=elected or now >= began + SEARCH_TIMEOUT,
             elected=elected,
         )
         if isinstance(decision, CreateCluster):
@@ -156,14 +157,14 @@ async def find_cluster(
                 if found == decision.cluster_id:
                     return decision
                 failures.append(found if isinstance(found, str) else f"{server_id} is in another cluster")
-            decision = Wait(
+            decision = WaitForCluster(
                 f"{'; '.join(failures)}. Servers need direct connections: check the network, or set "
                 "clustering.host and clustering.port there to an address that this server reaches"
             )
         search.reason = step.reason if step and decision.reason == _LOOKING else decision.reason
         await discovery.ask()
-        with trio.move_on_after(ASK_SECONDS if step is None else step.pause):
-            await discovery.wait_news()
+        with trio.move_on_after(DISCOVERY_INTERVAL if step is None else step.pause):
+            await discovery.wait_for_announcement()
 
 
 def _without_claims(announced: Mapping[str, Announcement]) -> dict[str, Announcement]:

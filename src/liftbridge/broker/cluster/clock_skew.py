@@ -3,8 +3,8 @@
 A message gets the time of its leader's clock. Retention, time to live and the delays of jobs use that time on
 whichever server leads later, so a clock that is far off makes them act too early or too late.
 
-Nobody knows which clock is right. A server reports its own if it differs from more than half of those that
-answered, so with three or more servers only the odd one reports, and with two both do.
+It is unknown which clock is right. A server reports its own if it differs from more than half of those that
+responded. With three or more servers only the outlier reports a problem; with two, both do.
 
 Invariant: a slow response cannot cause a report. Only the part of a difference that the round trip does not
 explain counts.
@@ -33,8 +33,8 @@ MAX_SKEW_NS = 5 * SECOND
 logger = logging.getLogger("liftbridge.clock")
 
 
-class ClockSkew:
-    """See the module. Call `run`.
+class ClockSkewMonitor:
+    """Periodically checks this server's clock against those of the other servers. Call `run`.
 
     Arguments:
         others: returns the ids of the connected servers.
@@ -42,7 +42,7 @@ class ClockSkew:
         clock: returns ns since the epoch.
 
     Attributes:
-        problem: the result of the last check. None if the clock agrees, or nobody answered.
+        problem: the result of the last check. None if the clocks agree or no server responded.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class ClockSkew:
         self.problem: ServerProblem | None = None
 
     async def answer(self, payload: bytes) -> bytes:
-        """Return the time to another server."""
+        """Handle another server's request for the current time."""
         return self._clock().to_bytes(8, "big", signed=True)
 
     async def run(self) -> None:
@@ -87,7 +87,7 @@ class ClockSkew:
 
 
 def _problem(ahead: dict[str, int]) -> ServerProblem | None:
-    """`ahead` has the ns by which this clock is at least ahead of each other one, negative if behind."""
+    """Return the problem, if any. `ahead` has this clock's minimum lead over each other server's, in ns."""
     differing = {server: ns for server, ns in ahead.items() if abs(ns) > MAX_SKEW_NS}
     if 2 * len(differing) <= len(ahead):
         return None

@@ -1,5 +1,4 @@
-"""The part that this server plays in its cluster, from discovery at start-up to the transfer of its
-partitions at the end.
+"""This server's cluster membership, from discovery at startup to the handover of its partitions at shutdown.
 
 The other modules of this package do the work. This one connects them, and routes requests between brokers to
 their handlers.
@@ -20,24 +19,36 @@ from dataclasses import replace
 import trio
 
 from liftbridge.broker.authz.access import Access
-from liftbridge.broker.cluster.bootstrap import REMIND_SECONDS, NotAcceptedError, Search, find_cluster
-from liftbridge.broker.cluster.discovery import ASK_SECONDS, Announcement, Discovery
-from liftbridge.broker.cluster.duplicate_ids import DuplicateError, Duplicates, duplicate_text
+from liftbridge.broker.cluster.bootstrap import (
+    FOREIGN_CLUSTER_CHECK_INTERVAL,
+    ClusterSearch,
+    NotAcceptedError,
+    find_cluster,
+)
+from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, Announcement, Discovery
+from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError, duplicate_text
 from liftbridge.broker.cluster.known_servers import KnownServers
-from liftbridge.broker.cluster.membership import LOOK_SECONDS, Membership, Promote, changes, successors
+from liftbridge.broker.cluster.membership import (
+    MEMBERSHIP_POLL_INTERVAL,
+    PromoteLearner,
+    RaftMembershipManager,
+    changes,
+    successors,
+)
 from liftbridge.broker.cluster.metadata_replacement import replace_metadata
 from liftbridge.broker.cluster.old_copy import replace_old_copy
-from liftbridge.broker.cluster.reassignment import Reassignments, replication_factors
+from liftbridge.broker.cluster.reassignment import ReplicaReassigner, replication_factors
 from liftbridge.broker.cluster.registration import Registration
-from liftbridge.broker.cluster.rejoining import Rejoining
+from liftbridge.broker.cluster.rejoining import RejoinState
 from liftbridge.broker.cluster.revision_exchange import REVISION, RevisionExchange
-from liftbridge.broker.cluster.seeding import Seeding
-from liftbridge.broker.cluster.sessions import FORCE, HEARTBEAT, LocalPartitions, Positions, Sessions
+from liftbridge.broker.cluster.seeding import SeedCandidate
+from liftbridge.broker.cluster.sessions import FORCE, HEARTBEAT, BrokerSessions, LocalPartitions, Positions
 from liftbridge.broker.cluster.storage_failover import STORAGE, StorageFailover
+from liftbridge.broker.config.partition_settings import stored_defaults
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
-from liftbridge.broker.datadir.replica_inventory import Inventory
+from liftbridge.broker.datadir.replica_inventory import ReplicaInventory
 from liftbridge.broker.datadir.revision import Revisions
 from liftbridge.broker.metadata.controller import Controller, ControllerStartError
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, UnreachableError
@@ -61,41 +72,41 @@ from liftbridge.core.raft import Message, Options
 from liftbridge.core.replication.lease import Lease
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.nats.presence import Presence
-from liftbridge.util.quantities import MILLISECOND, SECOND
+from liftbridge.util.quantities import SECOND
 
-Answer = Callable[[bytes], Awaitable[bytes]]
+RequestHandler = Callable[[bytes], Awaitable[bytes]]
 
 # The maximum number of partitions in a log line.
-NAMED = 10
-# How long a new server waits for its vote before it serves clients without one.
-VOTE_SECONDS = 5.0
+MAX_LOGGED_PARTITIONS = 10
+# How long a new server waits to become a Raft voter before it serves clients anyway.
+PROMOTION_TIMEOUT = 5.0
 # How long a stopping server waits until others lead its partitions.
-TRANSFER_SECONDS = 5.0
+TRANSFER_TIMEOUT = 5.0
 # How often the server checks whether new replicas have their files.
-INVENTORY_SECONDS = 5.0
+INVENTORY_INTERVAL = 5.0
 # How long a server whose registration is refused waits to hear that it was removed.
 REMOVAL_NOTICE_SECONDS = 5.0
 # How long servers of earlier versions need to answer a discovery request.
-EARLIER_ANSWER_SECONDS = 0.2
-# How long a server with data waits for an answer of its cluster, when somebody listens in its namespace.
-OWN_ANSWER_SECONDS = 1.0
+OLD_VERSION_RESPONSE_TIMEOUT = 0.2
+# How long a server with data waits for its own cluster to respond if the namespace has other subscribers.
+OWN_CLUSTER_RESPONSE_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
 def _first_of(names: Sequence[str]) -> str:
-    return ", ".join(names[:NAMED]) + (", ..." if len(names) > NAMED else "")
+    return ", ".join(names[:MAX_LOGGED_PARTITIONS]) + (", ..." if len(names) > MAX_LOGGED_PARTITIONS else "")
 
 
 class Cluster:
     """The membership of this server in its cluster. Call `open` first, and then `run`.
 
     Attributes:
-        peers: the connections to other servers. Its gRPC service has to be available from the start.
-        answers: the handlers of requests from other brokers, by kind. Other parts of the server add theirs.
-        lease: how long this broker may lead partitions without asking the controller.
-        timeouts: those that follow from the session timeout.
-        refill: why the replicas here lacked something when this server started. Empty if they did not.
+        peers: the connections to other servers. Their gRPC service must be available during startup.
+        answers: the handlers for requests from other brokers, by request kind. Other services add theirs.
+        lease: how long this broker may lead partitions without confirmation from the controller.
+        timeouts: the timeouts derived from the session timeout.
+        refill: why the local replicas may have been incomplete at startup. Empty if they were complete.
         internal_factors: the replication factor of each internal stream by name.
     """
 
@@ -106,22 +117,22 @@ class Cluster:
         self._addresses = connections.addresses
         self._incarnation = uuid.uuid4()
         self._revisions = Revisions(data.path, data.server_id)
-        self._rejoining = Rejoining(data, config.clustering.rejoin or "")
+        self._rejoining = RejoinState(data, config.clustering.rejoin or "")
         self.refill = ""
         self.internal_factors = replication_factors(config)
         self._fresh = False  # whether it created or joined its cluster in this run
-        self._inventory: Inventory | None = None
+        self._inventory: ReplicaInventory | None = None
         self._controller: Controller | None = None
-        self._sessions: Sessions | None = None
+        self._sessions: BrokerSessions | None = None
         self._registration: Registration | None = None
         self._connection = connection = connections.publishes
-        self._search = Search()
-        self._seeding: Seeding | None = None
+        self._search = ClusterSearch()
+        self._seeding: SeedCandidate | None = None
         secret = (config.clustering.secret or "").encode()
         namespace = config.clustering.namespace
         self._discovery = Discovery(connection, namespace, self._announcement, secret)
         self._known = KnownServers(data, self._discovery)
-        self._duplicates = Duplicates(
+        self._duplicates = DuplicateIdDetector(
             connection,
             namespace,
             data.server_id,
@@ -131,7 +142,7 @@ class Cluster:
             self._incarnation_at,
         )
         self._asked = 0.0  # when the last discovery request was sent to servers of earlier versions
-        self.answers: dict[str, Answer] = {}
+        self.answers: dict[str, RequestHandler] = {}
         self.timeouts = Timeouts(config.clustering.session_timeout / SECOND)
         self.lease = Lease(self.timeouts.lease)
         self.peers = Peers(
@@ -149,14 +160,14 @@ class Cluster:
 
     @property
     def controller(self) -> Controller:
-        """The metadata. `open` has to come first."""
-        assert self._controller is not None, "open comes first"
+        """The metadata controller, available after `open`."""
+        assert self._controller is not None, "open() must be called first"
         return self._controller
 
     @property
-    def sessions(self) -> Sessions:
-        """The broker sessions. `run` has to be active."""
-        assert self._sessions is not None, "the cluster is not run yet"
+    def sessions(self) -> BrokerSessions:
+        """The broker sessions, available while `run` is active."""
+        assert self._sessions is not None, "run() has not been called"
         return self._sessions
 
     @property
@@ -181,7 +192,7 @@ class Cluster:
             return ""
         if missing := sorted({*self._known.anybody()} - {*self.peers.linked}):
             return f"there is no link to {', '.join(map(self._known.described, missing))}"
-        assert self._registration is not None, "it is made with the sessions"
+        assert self._registration is not None, "run() creates it together with the sessions"
         return self._registration.hindrance or self._sessions.hindrance or "it has not answered yet"
 
     async def open(self) -> Controller:
@@ -204,16 +215,16 @@ class Cluster:
             await replace_old_copy(self._data, self._revisions, self._discovery, self._identify, self._search)
         elif clustering.raft_bootstrap_seed:
             async with self._presence() as presence:
-                self._seeding = Seeding(self._data.server_id, presence, self._discovery)
+                self._seeding = SeedCandidate(self._data.server_id, presence, self._discovery)
                 await self._seeding.begin()
                 await self._start_discovery()
                 async with trio.open_nursery() as nursery:
-                    # The others must hear of the claim as long as the disk takes to create the cluster.
+                    # Keep announcing the claim, however long it takes to create the cluster on disk.
                     nursery.start_soon(self._repeat_announcement)
                     await self._create_or_join(self._seeding)
                     nursery.cancel_scope.cancel()
                 self._seeding = None
-                # The other seeds must find a listener until this server answers them as a member.
+                # Stay subscribed, so that other seeds never conclude that they are alone.
                 await self._discovery.listen()
                 await self._discovery.ask()
         else:
@@ -246,7 +257,7 @@ class Cluster:
 
     async def _repeat_announcement(self) -> None:
         while True:
-            await trio.sleep(ASK_SECONDS)
+            await trio.sleep(DISCOVERY_INTERVAL)
             await self._discovery.ask()
 
     def _presence(self) -> Presence:
@@ -255,8 +266,8 @@ class Cluster:
             self._connection, subject=f"{namespace}.servers.ask", inboxes=f"{namespace}.servers.run."
         )
 
-    async def _create_or_join(self, seeding: Seeding | None) -> None:
-        """Give this server a cluster, and its first metadata."""
+    async def _create_or_join(self, seeding: SeedCandidate | None) -> None:
+        """Create or join a cluster, and write the initial metadata journal."""
         decision = await find_cluster(
             self._data,
             self._discovery,
@@ -282,17 +293,17 @@ class Cluster:
                 retained_entries=max(1, clustering.raft_cache_size),
             ),
             encryption_refusal=self._config.keyring_problem,
-            dedup_window_ms=self._config.streams.dedup_window // MILLISECOND,
+            stream_defaults=stored_defaults(self._config.streams),
             send=self.peers.send,
             links=self.peers,
             guarantees=self._guarantees,
             reaches=self.is_linked,
         )
 
-    def _take_inventory(self) -> Inventory:
+    def _take_inventory(self) -> ReplicaInventory:
         """Find the replicas that have lost their files, before empty ones are created."""
         streams = self.controller.state.streams.values()
-        inventory = Inventory(self._data.path, self._data.server_id, tuple(streams))
+        inventory = ReplicaInventory(self._data.path, self._data.server_id, tuple(streams))
         if inventory.lost:
             named = [f"{stream_id}/{number}" for stream_id, number in inventory.lost]
             logger.error(
@@ -312,12 +323,12 @@ class Cluster:
         stored: Callable[[], object],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Be a member until cancelled. `started` is called when other servers can connect to this one.
+        """Run as a cluster member until cancelled. Reports `started` once other servers can connect.
 
         Arguments:
             roles: the partitions of this broker.
-            power_lost: whether the machine may have stopped since the last run.
-            stored: returns something that changes when messages or metadata are stored.
+            power_lost: whether the machine may have lost power or rebooted since the last run.
+            stored: returns a value that changes whenever messages or metadata are stored.
         """
         controller = self.controller
         await self._refuse_duplicate()
@@ -334,7 +345,7 @@ class Cluster:
             lost=self._lost(roles.positions),
         )
         registration = self._registration = Registration(controller, record)
-        sessions = self._sessions = Sessions(
+        sessions = self._sessions = BrokerSessions(
             controller,
             registration,
             self.peers,
@@ -352,7 +363,7 @@ class Cluster:
             self.ask_broker,
             roles.change_leaders,
         )
-        membership = Membership(controller.consensus, controller.state, max_voters)
+        membership = RaftMembershipManager(controller.consensus, controller.state, max_voters)
         self.answers |= {
             PROPOSE: controller.answer_propose,
             READ: controller.answer_read,
@@ -368,7 +379,7 @@ class Cluster:
             nursery.start_soon(controller.consensus.run)
             await self._discovery.ask()
             task_status.started()
-            moving = Reassignments(controller, self.internal_factors)
+            moving = ReplicaReassigner(controller, self.internal_factors)
             nursery.start_soon(self._keep_inventory)
             nursery.start_soon(self._exchange.run, stored)
             nursery.start_soon(self._note_refill)
@@ -376,34 +387,38 @@ class Cluster:
                 nursery.start_soon(role.run)
 
     async def _refuse_duplicate(self) -> None:
-        """Stop if a server of an earlier version runs under the same id. Such a server answers only discovery
-        requests. Raises DuplicateError."""
+        """Raise DuplicateIdError if a server of an earlier version runs with the same id.
+
+        Such a server responds only to discovery requests, so `duplicate_ids.py` does not detect it.
+        """
         discovery = self._discovery
-        with trio.move_on_at(self._asked + EARLIER_ANSWER_SECONDS):
+        with trio.move_on_at(self._asked + OLD_VERSION_RESPONSE_TIMEOUT):
             while not (discovery.nobody or discovery.unheard) and discovery.duplicate is None:
-                await discovery.wait_news()
+                await discovery.wait_for_announcement()
         if (other := discovery.duplicate) is not None:
-            raise DuplicateError(duplicate_text(other.server_id, f"at {other.host}:{other.port}"))
+            raise DuplicateIdError(duplicate_text(other.server_id, f"at {other.host}:{other.port}"))
 
     async def _refuse_second_cluster(self) -> None:
-        """Stop if another cluster runs in this namespace, and no server of this one. Both would use the same
-        NATS subjects. Raises BootstrapError."""
+        """Raise BootstrapError if only a different cluster runs in this namespace.
+
+        Both clusters would use the same NATS subjects.
+        """
         discovery, own = self._discovery, self._data.cluster_id
 
         def foreign(announcements: Iterable[Announcement]) -> list[Announcement]:
             return [each for each in announcements if each.runs and each.cluster_id != own]
 
         await discovery.ask()  # so the others learn to which cluster this server belongs
-        with trio.move_on_at(self._asked + OWN_ANSWER_SECONDS):
+        with trio.move_on_at(self._asked + OWN_CLUSTER_RESPONSE_TIMEOUT):
             while not discovery.nobody and not any(
                 each.runs and each.cluster_id == own for each in discovery.announced.values()
             ):
-                await discovery.wait_news()
+                await discovery.wait_for_announcement()
             return
         for each in foreign(discovery.announced.values()):
             raise self._other_cluster(each)
         for each in foreign(discovery.strangers.values()):
-            # Anybody on NATS can send such an announcement. It takes more to answer at the address.
+            # Any NATS client can forge an announcement, so verify it by connecting to the address.
             if await self.peers.claimed_cluster(each.server_id, each.addresses) == each.cluster_id:
                 raise self._other_cluster(each)
 
@@ -420,7 +435,7 @@ class Cluster:
     async def _keep_inventory(self) -> None:
         """Store which replicas have files, whenever that changes."""
         inventory, state, seen = self._inventory, self.controller.state, 0
-        assert inventory is not None, "open comes first"
+        assert inventory is not None, "open() must be called first"
         await self.sessions.wait_active()  # before that, the replicas of this server are not known
         while True:
             if state.changed_since(seen):
@@ -430,10 +445,10 @@ class Cluster:
                         seen = index
                 except OSError as error:
                     logger.warning("the list of partitions with files cannot be stored: %s", error)
-            await trio.sleep(INVENTORY_SECONDS)
+            await trio.sleep(INVENTORY_INTERVAL)
 
     async def _note_refill(self) -> None:
-        """Forget that replicas here may lack something, once the cluster knows."""
+        """Once this server is active, forget removed servers' revisions and clear the `refill` marker."""
         await self.sessions.wait_active()
         brokers = self.controller.state.brokers.values()
         self._revisions.keep([each.id for each in brokers if each.state is not BrokerState.REMOVED])
@@ -442,10 +457,10 @@ class Cluster:
             try:
                 await trio.to_thread.run_sync(refill_known, self._data)
             except OSError as error:
-                logger.warning("the next start will fill all replicas here again: %s", error)
+                logger.warning("the refill marker cannot be removed, so the next start refills: %s", error)
 
     def _log_refill(self) -> None:
-        """Log which replicas this server had, and gets from others."""
+        """Log which local replicas are being refilled from other servers."""
         named = [
             f"{stream.name}/{partition.id}"
             for stream in self.controller.state.streams.values()
@@ -469,31 +484,33 @@ class Cluster:
             if self.controller.broker in partition.replicas and len(partition.replicas) > 1
         ]
         unreadable = {replica for replica, position in positions(held).items() if position.lost}
-        assert self._inventory is not None, "open comes first"
+        assert self._inventory is not None, "open() must be called first"
         missing = {replica for replica, count in self._inventory.lost.items() if count > 1}
         return tuple(unreadable | missing)
 
     async def wait_active(self) -> None:
-        """Wait until this server is an active member and has its vote, if it is to have one. Once a server
-        has started, the cluster can then lose another one."""
+        """Wait until this server is an active member and, if it should be, a Raft voter.
+
+        Once the server has started, the cluster can therefore tolerate the loss of another one.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._refuse_removed)
             nursery.start_soon(self._refuse_foreign)
             await self.sessions.wait_active()
             nursery.cancel_scope.cancel()
         await self._remember(self._rejoining.note_member)
-        with trio.move_on_after(VOTE_SECONDS):
+        with trio.move_on_after(PROMOTION_TIMEOUT):
             await self._wait_vote()
 
     async def _wait_vote(self) -> None:
-        """Wait until this server is a Raft member, and everybody votes who is to."""
+        """Wait until this server is a Raft member and no promotion to voter is pending."""
         consensus, state = self.controller.consensus, self.controller.state
         own, most = consensus.core.node_id, self._config.clustering.raft_max_quorum_size
         while True:
             members = consensus.core.members
             pending = changes(members, state.brokers, most, own)
             if own in members.voters | members.learners and not any(
-                isinstance(each, Promote) for each in pending
+                isinstance(each, PromoteLearner) for each in pending
             ):
                 return
             await consensus.wait_moved()
@@ -522,15 +539,15 @@ class Cluster:
         core = controller.consensus.core
         record = controller.state.brokers.get(controller.broker)
         removed = record is not None and record.state is BrokerState.REMOVED
-        # While it has a vote, the others may need it.
+        # While this server is still a voter, the others may need it for a majority.
         return core.removed or (removed and core.node_id not in core.members.voters)
 
     async def wait_removed(self) -> str:
         """Wait until this server no longer belongs to its cluster. Returns the reason."""
         controller = self.controller
-        await _look_until(lambda: bool(self.removal))
+        await _poll_until(lambda: bool(self.removal))
         with trio.move_on_after(REMOVAL_NOTICE_SECONDS):
-            await _look_until(lambda: bool(self._revisions.newer) or self._is_removed(controller))
+            await _poll_until(lambda: bool(self._revisions.newer) or self._is_removed(controller))
         if self._is_removed(controller):
             await self._remember(self._rejoining.note_removal)
         return self.removal
@@ -550,11 +567,13 @@ class Cluster:
         raise NotAcceptedError(reason)
 
     async def _refuse_foreign(self) -> None:
-        """Stop if the available servers belong to another cluster, because this data directory is then the
-        wrong one. A server that is its own cluster needs no others. Raises BootstrapError."""
+        """Raise BootstrapError if the reachable servers all belong to another cluster.
+
+        This server then has the wrong data directory. A single-server cluster is not checked.
+        """
         own = self._data.cluster_id
         while not self.controller.consensus.alone:
-            await trio.sleep(REMIND_SECONDS)
+            await trio.sleep(FOREIGN_CLUSTER_CHECK_INTERVAL)
             announced = self._discovery.announced.values()
             if self.peers.linked or any(each.cluster_id == own for each in announced):
                 continue
@@ -580,7 +599,7 @@ class Cluster:
         if not self._has_others() or self.removal:
             return
         self.sessions.yielding = True
-        with trio.move_on_after(TRANSFER_SECONDS):
+        with trio.move_on_after(TRANSFER_TIMEOUT):
             await leave()
         led = [
             (stream.stream_id, partition.id)
@@ -588,7 +607,7 @@ class Cluster:
             for partition in stream.partitions
             if partition.leader == controller.broker
         ]
-        with trio.move_on_after(TRANSFER_SECONDS):
+        with trio.move_on_after(TRANSFER_TIMEOUT):
             self.sessions.leave()
             await self.sessions.wait_left()
             async with trio.open_nursery() as nursery:
@@ -626,7 +645,7 @@ class Cluster:
         return await self.peers.ask(record.node_id, kind, payload)
 
     async def ask_any(self, broker: str, kind: str, payload: bytes) -> bytes:
-        """Do as `ask_broker` does, but the broker may be this one."""
+        """Send a request like `ask_broker`, but handle it locally if `broker` is this server."""
         if broker == self.controller.broker:
             return await self.answers[kind](payload)
         return await self.ask_broker(broker, kind, payload)
@@ -676,15 +695,14 @@ class Cluster:
             self._controller.consensus.deliver(message)
 
     async def _answer(self, asker: str, kind: str, payload: bytes) -> bytes:
-        """Raise UnansweredError for a kind of request that this server does not know or can no longer
-        answer."""
+        """Dispatch another broker's request to its handler. Raises UnansweredError if there is none."""
         if kind not in self.answers:
-            raise UnansweredError(f"this server has no answer to {kind!r}")
+            raise UnansweredError(f"this server has no handler for {kind!r}")
         return await self.answers[kind](payload)
 
 
-async def _look_until(condition: Callable[[], bool]) -> None:
+async def _poll_until(condition: Callable[[], bool]) -> None:
     while True:
         if condition():
             return
-        await trio.sleep(LOOK_SECONDS)
+        await trio.sleep(MEMBERSHIP_POLL_INTERVAL)

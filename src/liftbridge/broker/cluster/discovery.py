@@ -1,16 +1,16 @@
 """Finds the other servers that share a NATS system and a namespace.
 
-A server publishes an announcement with its address and its cluster, and requests those of others. Members of
-a cluster answer on the same subject. The request has its own subject. If no server listens there, NATS
-reports it at once, and a member that starts need not wait for others. Servers use NATS for nothing else
-between them. They have direct connections, on which each one proves its identity.
+A server publishes an announcement with its address and its cluster, and requests the announcements of others.
+Cluster members respond on the announcement subject. Requests use a separate subject, so if no member is
+subscribed, NATS reports "no responders" at once and a starting member need not wait. Replication and
+consensus use direct connections, on which each server proves its identity.
 
-An announcement is therefore only a hint. With a cluster secret, a server without a valid proof is a stranger:
-it is never connected to, but a cluster of strangers is a reason not to start another one in the namespace.
+An announcement is therefore only a hint. With a cluster secret, a server whose announcement lacks a valid
+HMAC is called a stranger. This server never joins strangers, but does not create a second cluster in a
+namespace where they run one.
 
 Invariants:
-- At most `MAX_SERVERS` servers are remembered, and as many strangers, so that nobody on NATS can exhaust the
-  memory.
+- At most `MAX_SERVERS` servers and as many strangers are remembered, so NATS clients cannot exhaust memory.
 - The rate of announcements is limited, however many requests arrive.
 """
 
@@ -35,27 +35,27 @@ from liftbridge.proto import internal_pb2
 logger = logging.getLogger("liftbridge.discovery")
 
 MAX_SERVERS = 1024
-MAX_LOGGED = 256  # servers and causes that the log names
-# The pause between two announcements, and so the longest wait for an answer on an idle system.
-ANSWER_SECONDS = 0.1
-# How long a server that looks for others waits before it asks again.
-ASK_SECONDS = 0.5
-MOST_BYTES = 1024
+MAX_LOGGED = 256  # distinct warnings about other servers
+# The minimum interval between announcements, and so the longest wait for a response on an idle system.
+MIN_ANNOUNCE_INTERVAL = 0.1
+# The interval at which a server repeats its discovery request while it searches for others.
+DISCOVERY_INTERVAL = 0.5
+MAX_ANNOUNCEMENT_BYTES = 1024
 PROOF_BYTES = 64  # the proof of the secret, with its tag
 _CONTEXT = b"liftbridge announcement\0"
 
 
 @dataclass(frozen=True)
 class Announcement:
-    """The announcement of a server.
+    """The message with which a server advertises its address and cluster on NATS.
 
     Attributes:
         host, port: where other servers can connect to it.
         node_id: its Raft node, 0 without a cluster.
         incarnation: identifies the process. Empty for an earlier version, which does not send it.
         others: further addresses to try.
-        seeds: whether it may create a cluster. If it names one, it is about to create it. Earlier versions do
-            not say so.
+        seeds: whether it is a seed that may create a cluster. If so, `cluster_id` is the cluster that it is
+            about to create. Earlier versions do not send this field.
     """
 
     server_id: str
@@ -84,7 +84,7 @@ class Announcement:
             others=[f"{host}:{port}" for host, port in self.others],
             seeds=self.seeds,
         )
-        while message.ByteSize() > MOST_BYTES - PROOF_BYTES:
+        while message.ByteSize() > MAX_ANNOUNCEMENT_BYTES - PROOF_BYTES:
             message.others.pop()
         if secret:
             message.proof = _proof(secret, message)
@@ -111,12 +111,12 @@ class AnnouncementError(ValueError):
 def decode(data: bytes, secret: bytes) -> Announcement:
     """Decode an announcement. Raises AnnouncementError."""
     message = internal_pb2.Announcement()
-    if len(data) > MOST_BYTES:
-        raise AnnouncementError(f"an announcement has more than {MOST_BYTES} bytes")
+    if len(data) > MAX_ANNOUNCEMENT_BYTES:
+        raise AnnouncementError(f"an announcement has more than {MAX_ANNOUNCEMENT_BYTES} bytes")
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise AnnouncementError(f"no announcement: {error}") from error
+        raise AnnouncementError(f"invalid announcement: {error}") from error
     proof = message.proof
     message.ClearField("proof")
     try:
@@ -163,7 +163,7 @@ class Discovery:
     Attributes:
         ignored: the number of ignored announcements.
         nobody: whether NATS has reported that no member of a cluster listens.
-        unheard: whether `nobody_hears` has found that no other server of any version runs.
+        unheard: whether `announce_and_check_alone` has found that no other server of any version is running.
         duplicate: the announcement of a server of an earlier version with the same id, or None. Later
             versions detect each other (`duplicate_ids.py`).
     """
@@ -181,17 +181,17 @@ class Discovery:
         self.duplicate: Announcement | None = None
         self._connection = connection
         self._subject = f"{namespace}.servers"
-        self._asking = f"{namespace}.servers.ask"
+        self._request_subject = f"{namespace}.servers.ask"
         self._own = own
         self._secret = secret
         self._sink = CollectingSink(self)
-        self._questions = CollectingSink(self)
+        self._requests = CollectingSink(self)
         self._announced: dict[str, Announcement] = {}
         self._heard: dict[str, float] = {}  # when the latest announcement of each server arrived
         self._asked = trio.Event()
         self._listens = False
         self._strangers: dict[str, Announcement] = {}
-        self._news = trio.Event()
+        self._changed = trio.Event()
         self._logged: set[str] = set()  # what was logged about other servers
 
     @property
@@ -200,13 +200,12 @@ class Discovery:
         return MappingProxyType(self._announced)
 
     def heard_since(self, time: float) -> dict[str, Announcement]:
-        """Return the latest announcements of the servers that have announced themselves since then."""
+        """Return the latest announcement of each server that has sent one since `time`."""
         return {name: each for name, each in self._announced.items() if self._heard[name] >= time}
 
     @property
     def strangers(self) -> Mapping[str, Announcement]:
-        """The same for servers that do not know the secret. Anybody on NATS can forge such an
-        announcement."""
+        """The latest announcements of servers without the cluster secret. Any NATS client can forge them."""
         return MappingProxyType(self._strangers)
 
     async def start(self) -> None:
@@ -214,53 +213,56 @@ class Discovery:
         await self._connection.subscribe(self._subject, self._sink)
 
     async def listen(self) -> None:
-        """Receive requests from now on. `run` answers them, the earlier ones too."""
+        """Subscribe to discovery requests. They are queued until `run` responds to them."""
         if not self._listens:
             self._listens = True
-            await self._connection.subscribe(self._asking, self._questions, on_change=lambda _: None)
+            await self._connection.subscribe(self._request_subject, self._requests, on_change=lambda _: None)
 
     async def ask(self) -> None:
-        """Announce this server and request the announcements of others. This does not wait for answers.
-        Without a connection to NATS it does nothing."""
+        """Announce this server and request the announcements of others, if connected. Does not wait."""
         await self._announce()
-        await self._publish(f"{self._asking} {self._subject}", b"")
+        await self._publish(f"{self._request_subject} {self._subject}", b"")
 
     async def ask_and_wait(self) -> None:
-        """Do as `ask`, and then wait a moment for news."""
+        """Call `ask`, then wait briefly for a new announcement."""
         await self.ask()
-        with trio.move_on_after(ASK_SECONDS):
-            await self.wait_news()
+        with trio.move_on_after(DISCOVERY_INTERVAL):
+            await self.wait_for_announcement()
 
-    async def nobody_hears(self, presence: Presence) -> bool | None:
-        """Announce this server, and return whether nobody has received that. This server itself must not
-        listen yet. None if NATS does not say so."""
+    async def announce_and_check_alone(self, presence: Presence) -> bool | None:
+        """Announce this server and return whether NATS found no subscriber; None if NATS does not report it.
+
+        Call this before `start`, or this server's own subscription would count.
+        """
         alone = await presence.is_alone_on(self._subject, self._own().encode(self._secret))
         self.unheard = bool(alone)
         return alone
 
-    async def wait_news(self) -> None:
-        await self._news.wait()
+    async def wait_for_announcement(self) -> None:
+        await self._changed.wait()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Answer requests until cancelled. Call it once this server belongs to a cluster. `started` is called
-        when requests arrive, or when NATS refuses the subscription. The connection logs a refusal and
-        retries."""
+        """Respond to discovery requests until cancelled. Call it once this server belongs to a cluster.
+
+        Reports `started` once NATS has accepted or refused the subscription. The connection logs a refusal
+        and retries.
+        """
         await self.listen()
         task_status.started()
         while True:
             await self._announce()
-            await trio.sleep(ANSWER_SECONDS)
+            await trio.sleep(MIN_ANNOUNCE_INTERVAL)
             await self._asked.wait()
             self._asked = trio.Event()
 
     def on_messages(self) -> None:
         """Process announcements. The connection calls this."""
-        if self._questions.take():
+        if self._requests.take():
             self._asked.set()
         for _, _, payload in self._sink.take():
             if not payload:
-                self.nobody = True  # a stranger can forge this, so no seed relies on it
-                self._tell()
+                self.nobody = True  # any NATS client can forge this, so seeds do not rely on it
+                self._notify()
                 continue
             try:
                 announcement = decode(payload, self._secret)
@@ -283,17 +285,17 @@ class Discovery:
         if self._announced.get(server_id) == announcement:
             return
         self._announced[server_id] = announcement
-        self._tell_foreign(announcement)
-        self._tell()
+        self._warn_foreign(announcement)
+        self._notify()
 
     def _remember_stranger(self, stranger: Announcement | None) -> None:
         if stranger is None or self._strangers.get(stranger.server_id) == stranger:
             return
         if stranger.server_id in self._strangers or len(self._strangers) < MAX_SERVERS:
             self._strangers[stranger.server_id] = stranger
-            self._tell()
+            self._notify()
 
-    def _tell_foreign(self, other: Announcement) -> None:
+    def _warn_foreign(self, other: Announcement) -> None:
         """Warn about a server of another cluster in the namespace."""
         own = self._own().cluster_id
         if own is not None and other.cluster_id not in (None, own) and not other.seeds:
@@ -313,11 +315,11 @@ class Discovery:
                 announcement.port,
             )
         self.duplicate = announcement
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
 
     def _ignore(self, error: AnnouncementError) -> None:
         self.ignored += 1
@@ -330,7 +332,7 @@ class Discovery:
         self._logged.add(text)
         logger.warning("%s", text)
         if len(self._logged) == MAX_LOGGED:
-            logger.warning("further servers that are not accepted on %s are not named", self._subject)
+            logger.warning("no further warnings will be logged about servers rejected on %s", self._subject)
 
     async def _announce(self) -> None:
         await self._publish(self._subject, self._own().encode(self._secret))
@@ -339,4 +341,4 @@ class Discovery:
         try:
             await self._connection.send(b"PUB %s %d\r\n%s\r\n" % (where.encode(), len(payload), payload))
         except NatsUnavailableError as error:
-            logger.debug("this server is not announced: %s", error)
+            logger.debug("this server could not announce itself: %s", error)

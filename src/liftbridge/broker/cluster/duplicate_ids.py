@@ -7,15 +7,14 @@ listens on a subject that contains its id.
 
 - A server that starts sends a request to that subject. If no server listens there, NATS reports it at once.
   If a server answers, the new one stops. If a server listens but does not answer, it may be suspended, or
-  NATS may not have noticed that its machine lost power. After `SILENCE_SECONDS` it counts as gone.
-- A running server repeats the request, because two servers may have started without noticing each other. They
-  may have started at the same time, the network may have been partitioned, or the first one was suspended.
-  The one that has run longer stays. Both have to reach the same decision, whatever their clocks say and
-  however long a message takes. Therefore only the one with the lower incarnation compares the two run times,
-  once, and the other one accepts its decision.
+  NATS may not have noticed that its machine lost power. After `PROBE_TIMEOUT` it counts as gone.
+- A running server repeats the request, because two servers may have missed each other: they started at the
+  same time, the network was partitioned, or the first one was suspended. The one with the longer uptime
+  stays. Both must reach the same decision despite clock skew and message delays, so only the one with the
+  lower incarnation id compares the uptimes, once, and the other accepts its decision.
 
-With a cluster secret, only servers with a valid proof are believed. Without one, anybody on NATS could forge
-such a message. A running server then stops only if the other one answers at the address that it names.
+With a cluster secret, only messages with a valid HMAC are trusted. Without a secret, any NATS client could
+forge them, so a running server then stops only if the other one responds at the address that it gives.
 
 Invariant: a running server never stops because another one starts.
 """
@@ -41,30 +40,30 @@ from liftbridge.util.printable import printable
 
 logger = logging.getLogger("liftbridge.cluster")
 
-SILENCE_SECONDS = 1.5
-WATCH_SECONDS = 10.0  # a stream on the subject `>` records a message at this interval
-MOST_BYTES = 1024
+PROBE_TIMEOUT = 1.5
+PROBE_INTERVAL = 10.0  # kept long, because a stream on the subject `>` records every check
+MAX_PROBE_BYTES = 1024
 # How many decisions about other processes are remembered.
-MOST_MET = 64
-LOG_AGAIN_SECONDS = 30.0
+MAX_REMEMBERED_DECISIONS = 64
+WARNING_INTERVAL = 30.0
 _CONTEXT = b"liftbridge server run\0"
 
 # Returns the incarnation of the server with an id at an address, or None if it does not answer.
 WhoIs = Callable[[str, tuple[str, int]], Awaitable[uuid.UUID | None]]
 
 
-class DuplicateError(BootstrapError):
+class DuplicateIdError(BootstrapError):
     """Another server runs under the same id. The text has its address, its start time and the remedy."""
 
 
-class Duplicates:
+class DuplicateIdDetector:
     """Detects other servers with the id `server_id`. Call `claim` first, and then `run`.
 
     Arguments:
         server_id, incarnation, address: the id of this server, its process, and its address for other
             servers.
         secret: the cluster secret, or empty.
-        who_is: asks another server for its identity.
+        who_is: verifies a duplicate by connecting to it.
     """
 
     def __init__(
@@ -87,29 +86,28 @@ class Duplicates:
         self._since = time.time_ns()
         self._subject = f"{namespace}.servers.id.{server_id}"
         self._inboxes = f"{namespace}.servers.run."
-        self._questions = CollectingSink(self)
+        self._requests = CollectingSink(self)
         self._answers = CollectingSink(self)
         self._claimed = False
         self._nobody = False
-        self._other: internal_pb2.ServerRun | None = None  # the process that stays instead of this one
-        self._stays: dict[bytes, bool] = {}  # whether this process stays, by the incarnation of the other
-        self._news = trio.Event()
+        self._other: internal_pb2.ServerRun | None = None  # the duplicate that this process must yield to
+        self._stays: dict[bytes, bool] = {}  # whether this process keeps running, by the other's incarnation
+        self._wakeup = trio.Event()
         self._logged: dict[str, float] = {}  # when each text was last logged
 
     async def claim(self) -> None:
-        """Check that no other server runs under this id, and answer such requests from now on. Raises
-        DuplicateError."""
+        """Check that the server id is free, then start responding to such checks. Raises DuplicateIdError."""
         try:
-            await self._look()
-            await self._connection.subscribe(self._subject, self._questions)
+            await self._probe()
+            await self._connection.subscribe(self._subject, self._requests)
         except NatsPermissionError as error:
-            logger.warning("it is not noticed when another server runs under the id of this one: %s", error)
+            logger.warning("a duplicate of this server's id cannot be detected: %s", error)
             return
         self._claimed = True
         await self._ask()  # detects a server that has started at the same moment
 
-    async def _look(self) -> None:
-        """Send a request and wait for the result. Raises DuplicateError, NatsPermissionError."""
+    async def _probe(self) -> None:
+        """Probe for a server with the same id. Raises DuplicateIdError, NatsPermissionError."""
         await self._connection.subscribe(self._inbox(self._incarnation), self._answers)
         await self._connection.wait_connected()
         refused = self._connection.refused_publishes
@@ -117,8 +115,8 @@ class Duplicates:
         await self._connection.drain()
         if self._connection.refused_publishes > refused:
             raise NatsPermissionError(f"NATS does not let this server publish on {self._subject}")
-        with trio.move_on_after(SILENCE_SECONDS):
-            await self._news.wait()
+        with trio.move_on_after(PROBE_TIMEOUT):
+            await self._wakeup.wait()
         if self._other is not None:
             raise self._error(self._other)
         if not self._nobody:
@@ -126,39 +124,39 @@ class Duplicates:
                 "a subscriber on %s, the subject of this server id, has not answered for %g s: it counts as "
                 "gone",
                 self._subject,
-                SILENCE_SECONDS,
+                PROBE_TIMEOUT,
             )
 
     async def run(self) -> None:
-        """Repeat the check until cancelled. Raises DuplicateError when this server has to stop."""
+        """Repeat the check until cancelled. Raises DuplicateIdError when this server has to stop."""
         while self._claimed:
-            with trio.move_on_after(WATCH_SECONDS):
-                await self._news.wait()
-            self._news = trio.Event()
+            with trio.move_on_after(PROBE_INTERVAL):
+                await self._wakeup.wait()
+            self._wakeup = trio.Event()
             other, self._other = self._other, None
             if other is not None:
                 if self._secret or await self._is_there(other):
                     raise self._error(other)
-                self._tell("%s. It does not answer there, so both keep running", self._error(other))
+                self._warn("%s. It does not answer there, so both keep running", self._error(other))
             await self._ask()
 
     def on_messages(self) -> None:
         """Process requests and answers. The connection calls this."""
-        for _, _, payload in self._questions.take():
+        for _, _, payload in self._requests.take():
             if (other := _decoded(payload)) is not None and other.incarnation != self._incarnation:
                 self._answer(other)
         for _, _, payload in self._answers.take():
             if not payload:
                 self._nobody = True
-                self._news.set()
+                self._wakeup.set()
             elif (other := _decoded(payload)) is not None and other.asker == self._incarnation:
-                self._hear(other)
+                self._handle_response(other)
 
     def _answer(self, other: internal_pb2.ServerRun) -> None:
-        """Answer another process with this id."""
-        # A process without the secret has no influence here, but it may be a copy that should stop.
+        """Respond to the probe of another process with this server id."""
+        # A process without the secret cannot make this server stop, but it may be a copy that should stop.
         older = not self._is_proven(other) or self._decided(other)
-        self._tell(
+        self._warn(
             "another server was started under the id of this one, %s, %s: one of them has to stop",
             self._server_id,
             _where(other),
@@ -167,10 +165,10 @@ class Duplicates:
         inbox = self._inbox(other.incarnation).encode()
         self._connection.enqueue(b"PUB %s %d\r\n%s\r\n" % (inbox, len(answer), answer))
 
-    def _hear(self, other: internal_pb2.ServerRun) -> None:
+    def _handle_response(self, other: internal_pb2.ServerRun) -> None:
         """Process the answer of another process with this id."""
         if not self._is_proven(other):
-            self._tell(
+            self._warn(
                 "a process without the secret of this cluster claims to be server %s, %s. If it is one of "
                 "your servers, stop it, because each gets only a part of the messages",
                 self._server_id,
@@ -179,12 +177,12 @@ class Duplicates:
             return
         if not self._claimed or not (self._decided(other) if self._decides(other) else not other.older):
             self._other = other
-            self._news.set()
+            self._wakeup.set()
 
-    def _tell(self, text: str, *arguments: object) -> None:
-        """Log a warning. The same text is logged only at intervals, because other servers trigger it."""
+    def _warn(self, text: str, *arguments: object) -> None:
+        """Log a warning, rate-limited per message because other processes can trigger it."""
         now = trio.current_time()
-        if now >= self._logged.get(text, -math.inf) + LOG_AGAIN_SECONDS:
+        if now >= self._logged.get(text, -math.inf) + WARNING_INTERVAL:
             self._logged[text] = now
             logger.warning(text, *arguments)
 
@@ -192,9 +190,9 @@ class Duplicates:
         return self._incarnation < other.incarnation
 
     def _decided(self, other: internal_pb2.ServerRun) -> bool:
-        """Whether this process stays. False if the other one decides."""
+        """Whether this process has decided that it keeps running. False if the decision is the other's."""
         if other.incarnation not in self._stays:
-            if len(self._stays) >= MOST_MET:
+            if len(self._stays) >= MAX_REMEMBERED_DECISIONS:
                 del self._stays[next(iter(self._stays))]
             self._stays[other.incarnation] = self._decides(other) and self._age_ms() >= other.age_ms
         return self._stays[other.incarnation]
@@ -210,7 +208,7 @@ class Duplicates:
         try:
             await self._connection.send(head + question + b"\r\n")
         except NatsUnavailableError as error:
-            logger.debug("no other server can be looked for: %s", error)
+            logger.debug("the check for a duplicate server id was skipped: %s", error)
 
     def _inbox(self, incarnation: bytes) -> str:
         return self._inboxes + incarnation.hex()
@@ -234,19 +232,19 @@ class Duplicates:
         return message.SerializeToString()
 
     def _proof(self, message: internal_pb2.ServerRun) -> bytes:
-        said = self._subject.encode() + b"\0" + message.SerializeToString(deterministic=True)
-        return hmac.digest(self._secret, _CONTEXT + said, "sha256")
+        signed = self._subject.encode() + b"\0" + message.SerializeToString(deterministic=True)
+        return hmac.digest(self._secret, _CONTEXT + signed, "sha256")
 
     def _is_proven(self, message: internal_pb2.ServerRun) -> bool:
         if not self._secret:
             return True
-        said = internal_pb2.ServerRun()
-        said.CopyFrom(message)
-        said.ClearField("proof")
-        return hmac.compare_digest(message.proof, self._proof(said))
+        signed = internal_pb2.ServerRun()
+        signed.CopyFrom(message)
+        signed.ClearField("proof")
+        return hmac.compare_digest(message.proof, self._proof(signed))
 
-    def _error(self, other: internal_pb2.ServerRun) -> DuplicateError:
-        return DuplicateError(duplicate_text(self._server_id, _where(other)))
+    def _error(self, other: internal_pb2.ServerRun) -> DuplicateIdError:
+        return DuplicateIdError(duplicate_text(self._server_id, _where(other)))
 
 
 def duplicate_text(server_id: str, where: str) -> str:
@@ -260,7 +258,7 @@ def duplicate_text(server_id: str, where: str) -> str:
 
 def _decoded(payload: bytes) -> internal_pb2.ServerRun | None:
     message = internal_pb2.ServerRun()
-    if len(payload) > MOST_BYTES:
+    if len(payload) > MAX_PROBE_BYTES:
         return None
     try:
         message.ParseFromString(payload)

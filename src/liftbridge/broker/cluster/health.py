@@ -1,5 +1,4 @@
-"""The part of the server that reports trouble of the cluster: servers that are down, a lost majority, and a
-clock that differs from the others (`clock_skew.py`).
+"""The service that reports cluster problems: servers that are down, a lost majority, and clock skew.
 
 Every server reports what it sees, so the warning is in whichever log an operator reads, and it does not
 depend on a controller. Each problem is logged once when it begins and once when it ends.
@@ -17,28 +16,28 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.broker.cluster.clock_skew import CLOCK, ClockSkew
+from liftbridge.broker.cluster.clock_skew import CLOCK, ClockSkewMonitor
 from liftbridge.broker.cluster.part import Metadata
 from liftbridge.broker.parts import Part, Parts, ServerProblem
 from liftbridge.core.metadata.brokers import BrokerState
 
 POLL_INTERVAL = 1.0
-# Polls in a row without a lease until the controller counts as lost. An election takes about one second.
+# Consecutive polls without a lease until the controller counts as lost. An election takes about one second.
 CONTROLLER_POLLS = 4
-# Polls in a row until a fenced server counts as down. A server that starts is fenced for a moment.
+# Consecutive polls until a fenced server counts as down. A starting server is fenced for a moment.
 DOWN_POLLS = 2
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
 class ClusterHealth(Part):
-    """See the module."""
+    """The service that polls the state of the controller and the other servers, and logs their failures."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
         self._cluster = cluster = parts[Metadata].cluster
         self._controller = parts[Metadata].controller
-        self._clocks = ClockSkew(lambda: cluster.peers.linked, cluster.ask_broker)
+        self._clocks = ClockSkewMonitor(lambda: cluster.peers.linked, cluster.ask_broker)
         cluster.answers[CLOCK] = self._clocks.answer
         self._polls_without_lease = 0
         self._polls_down: dict[str, int] = {}
@@ -63,7 +62,7 @@ class ClusterHealth(Part):
             await trio.sleep(POLL_INTERVAL)
 
     def _check_controller(self) -> None:
-        """The controller renews a lease only with the confirmation of a majority."""
+        """Detect the loss of the controller through the lease, which only a confirmed controller renews."""
         if self._controller.consensus.alone or self._cluster.lease.valid(trio.current_time()):
             if self._polls_without_lease >= CONTROLLER_POLLS:
                 logger.info("this server reaches a controller again")

@@ -57,11 +57,11 @@ class KnownServers:
         return f"{server_id} ({addresses})" if addresses else server_id
 
     def advertised(self, server_id: str) -> Sequence[Address]:
-        """Return the addresses of a server of which one has to answer.
+        """Return the addresses of a server, at least one of which must be reachable.
 
-        That is the first one that it announces: `clustering.host`, or else the one that clients get. With
-        `clustering.host`, the one for clients may lead nowhere from here. The metadata does not tell the two
-        cases apart, so that any address will do until there is an announcement.
+        Normally this is the first address that it announces: `clustering.host` if set, otherwise the client
+        address. With `clustering.host`, the client address need not be reachable from here. The metadata does
+        not distinguish the two cases, so any address is acceptable until an announcement arrives.
         """
         announced = self._discovery.announced.get(server_id)
         return self.by_server(server_id) if announced is None else announced.addresses[:1]

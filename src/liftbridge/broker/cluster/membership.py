@@ -1,12 +1,12 @@
 """Decides which brokers are Raft members, and which of them vote.
 
 The Raft leader does this. A broker first registers in the metadata. Then its node is added as a learner, and
-becomes a voter when it has the log, up to the maximum number of voters. A node is removed when its broker has
-left for good, or has a new node after its disk was replaced.
+is promoted to voter once it has caught up, up to the maximum number of voters. A node is removed when its
+broker has left for good, or has a new node after its disk was replaced.
 
-The number of voters is odd. One more would not let the cluster survive another failure, and a single server
-could change nothing any more when the second one leaves. So learners get their votes in pairs, and when
-a removal leaves an even number, one more voter becomes a learner.
+The number of voters is kept odd. One more voter would not let the cluster survive another failure, and with
+two voters the loss of either would block all changes. Learners are therefore promoted in pairs, and when a
+removal leaves an even number, one more voter is demoted.
 
 A broker that an operator drains or removes should not be the controller. It transfers the leadership to
 another broker, if there is one, and its vote to a learner.
@@ -28,7 +28,7 @@ from typing import TypeAlias
 import trio
 
 from liftbridge.broker.metadata.journal import JournalError
-from liftbridge.broker.metadata.raft_node import MembersError, NotLeadingError, RaftNode
+from liftbridge.broker.metadata.raft_node import MembershipChangeError, NotLeadingError, RaftNode
 from liftbridge.core.metadata.brokers import Broker, BrokerState
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import Members, NodeId, Raft, Refusal
@@ -36,45 +36,44 @@ from liftbridge.core.raft import Members, NodeId, Raft, Refusal
 logger = logging.getLogger("liftbridge.cluster")
 
 # The leader checks the members after each change of the metadata, and at least at this interval.
-LOOK_SECONDS = 0.5
+MEMBERSHIP_POLL_INTERVAL = 0.5
 # How often it checks whether a learner has caught up. A new server waits for this before it serves clients.
 CATCH_UP_POLL_INTERVAL = 0.05
 
 
 @dataclass(frozen=True)
-class Add:
+class AddLearner:
     """Add a node as a learner."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
-class Promote:
+class PromoteLearner:
     """Make a learner a voter once it has the log."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
-class Demote:
+class DemoteVoter:
     """Make a voter a learner, so that another node can vote or the number of voters is odd."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
-class Remove:
+class RemoveNode:
     node: NodeId
 
 
-Change: TypeAlias = Add | Promote | Demote | Remove
+Change: TypeAlias = AddLearner | PromoteLearner | DemoteVoter | RemoveNode
 
 
 def changes(
     members: Members, brokers: Mapping[str, Broker], max_voters: int, own: NodeId
 ) -> Sequence[Change]:
-    """Return the required changes, the most important first. After any of them, the rest has to be computed
-    again.
+    """Return the required changes, the most important first. Recompute the list after making any of them.
 
     Arguments:
         max_voters: the maximum number of voters, 0 for no limit. An even number counts as one less.
@@ -86,14 +85,14 @@ def changes(
         if broker.node_id and broker.state is not BrokerState.REMOVED
     }
     nodes = members.voters | members.learners
-    found: list[Change] = [Remove(node) for node in sorted(nodes - present.keys() - {own})]
-    found += [Add(node) for node in sorted(present.keys() - nodes)]
+    found: list[Change] = [RemoveNode(node) for node in sorted(nodes - present.keys() - {own})]
+    found += [AddLearner(node) for node in sorted(present.keys() - nodes)]
     staying = {own, *present}
     votes = _vote_changes(
         Members(members.voters & staying, members.learners & staying), present, max_voters, own
     )
     # A promotion may be what makes a removal possible. Demotions wait until the members are complete.
-    return found + [each for each in votes if isinstance(each, Promote) or not found]
+    return found + [each for each in votes if isinstance(each, PromoteLearner) or not found]
 
 
 def _vote_changes(
@@ -110,31 +109,30 @@ def _vote_changes(
     dead = [node for node in others if not present[node].alive]
     if count % 2 and count <= limit:
         if len(waiting) > 1 and count < limit:
-            return [Promote(node) for node in waiting]
-        # A voter that an operator drains or removes needs a successor, or the others a majority without it.
+            return [PromoteLearner(node) for node in waiting]
+        # A voter that is being drained or removed needs a successor, or the rest must form a majority.
         leaving = marked & members.voters
         if leaving and (fresh := [node for node in waiting if node not in marked]):
-            return [Promote(node) for node in fresh]
+            return [PromoteLearner(node) for node in fresh]
         if (waiting and count == limit) or 2 * len(leaving.union(dead)) > count:
-            return [Demote(node) for node in dead]
+            return [DemoteVoter(node) for node in dead]
         return []
     if waiting and count < limit:
-        return [Promote(node) for node in waiting]
+        return [PromoteLearner(node) for node in waiting]
     spare = dead + [node for node in others if node in marked and node not in dead]
     # A marked leader is about to hand over, and a learner that is not alive may be just starting.
     if not spare and own not in marked and (count > limit or not members.learners):
         spare = others[::-1]
-    return [Demote(node) for node in spare]
+    return [DemoteVoter(node) for node in spare]
 
 
 def successors(brokers: Iterable[Broker]) -> Sequence[NodeId]:
-    """Return the nodes that may become the next leader. Brokers that are not being drained or removed come
-    first."""
+    """Return the candidates for the next Raft leader, with brokers being drained or removed last."""
     alive = [broker for broker in brokers if broker.alive]
     return [broker.node_id for broker in sorted(alive, key=lambda broker: not broker.serves)]
 
 
-class Membership:
+class RaftMembershipManager:
     """Keeps the members up to date while this broker is the Raft leader.
 
     `max_voters` is the value of `clustering.raft.max.quorum.size`.
@@ -160,7 +158,7 @@ class Membership:
                     pass
                 await trio.sleep(CATCH_UP_POLL_INTERVAL)
                 if consensus.applied == seen and not self._catching_up:
-                    with trio.move_on_after(LOOK_SECONDS):
+                    with trio.move_on_after(MEMBERSHIP_POLL_INTERVAL):
                         await consensus.wait_moved()
 
     async def _give_way(self) -> None:
@@ -181,7 +179,7 @@ class Membership:
         for change in changes(core.members, self._state.brokers, self._max_voters, core.node_id):
             try:
                 await self._consensus.change_members(partial(_ask_core, change=change))
-            except MembersError as error:
+            except MembershipChangeError as error:
                 self._catching_up |= error.refusal is Refusal.BEHIND
                 # Most refusals are temporary. This one needs an operator, because the change would cost the
                 # quorum.
@@ -197,10 +195,10 @@ class Membership:
 
 
 def _ask_core(core: Raft, change: Change) -> int | Refusal:
-    if isinstance(change, Add):
+    if isinstance(change, AddLearner):
         return core.add_learner(change.node)
-    if isinstance(change, Promote):
+    if isinstance(change, PromoteLearner):
         return core.promote(change.node)
-    if isinstance(change, Demote):
+    if isinstance(change, DemoteVoter):
         return core.demote(change.node)
     return core.remove(change.node)

@@ -1,12 +1,11 @@
-"""Replaces damaged metadata of a server by that of its cluster.
+"""Replaces a server's damaged metadata with a copy from its cluster.
 
-The metadata is the same on all servers, so damage here costs nothing if the others work. The server puts its
-metadata directory aside and joins its cluster again, as with a new disk: as a new Raft node, because it no
-longer knows for whom it has voted. It keeps its logs. They count as incomplete until the leaders of the
-partitions have compared them.
+All servers have the same metadata, so local damage loses nothing while the others work. The server moves its
+metadata directory aside and rejoins its cluster as a new Raft node, because it no longer knows how it voted.
+It keeps its logs, which count as incomplete until the partition leaders have compared them with theirs.
 
-Invariant: the metadata is put aside only if two other servers of the cluster answer. With fewer, this one may
-be needed for a majority, and its metadata may be the last copy. Then the start fails and names the damage.
+Invariant: the metadata is moved aside only if two other members respond. With fewer, this server may be
+needed for a majority, and its metadata may be the last copy. Startup then fails and reports the damage.
 
 Tests: tests/system/clustering/test_damaged_metadata.py.
 """
@@ -24,8 +23,8 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import replace_journal
 
 # How long the server looks for others of its cluster. All of them may have just started.
-SEARCH_SECONDS = 10.0
-NEEDED = 2
+SEARCH_TIMEOUT = 10.0
+REQUIRED_MEMBERS = 2
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -36,9 +35,9 @@ async def replace_metadata(
     cluster_of: Callable[[str], Awaitable[UUID | None]],
     reason: str,
 ) -> bool:
-    """Join the cluster again if enough other servers of it answer. Returns whether that was done.
+    """Replace the journal if enough other members respond. Returns whether it was replaced.
 
-    `reason` is what is wrong with the metadata. Raises BootstrapError, OSError.
+    `reason` describes the damage. Raises BootstrapError, OSError.
     """
     cluster_id = data.cluster_id
     if cluster_id is None:  # the identity file was damaged, too
@@ -46,7 +45,7 @@ async def replace_metadata(
     if cluster_id is None:
         return False
     others = await _others(data.server_id, cluster_id, discovery, cluster_of)
-    if len(others) < NEEDED:
+    if len(others) < REQUIRED_MEMBERS:
         return False
     await trio.to_thread.run_sync(data.join_cluster, cluster_id)
     kept = await trio.to_thread.run_sync(replace_journal, data, "its metadata was damaged")
@@ -58,7 +57,7 @@ async def replace_metadata(
 
 async def _only_cluster(discovery: Discovery) -> UUID | None:
     """Return the cluster of the other servers in the namespace. None if there are several, or none."""
-    with trio.move_on_after(SEARCH_SECONDS):
+    with trio.move_on_after(SEARCH_TIMEOUT):
         while not discovery.nobody and not discovery.announced:
             await discovery.ask_and_wait()
     found = {each.cluster_id for each in discovery.announced.values() if each.cluster_id is not None}
@@ -73,8 +72,8 @@ async def _others(
 ) -> tuple[str, ...]:
     """Return the other servers that confirm that they belong to the cluster."""
     confirmed: set[str] = set()
-    with trio.move_on_after(SEARCH_SECONDS):
-        while len(confirmed) < NEEDED and not discovery.nobody:
+    with trio.move_on_after(SEARCH_TIMEOUT):
+        while len(confirmed) < REQUIRED_MEMBERS and not discovery.nobody:
             await discovery.ask_and_wait()
             for server_id, announcement in dict(discovery.announced).items():
                 member = announcement.cluster_id == cluster_id and server_id != own_id

@@ -1,15 +1,15 @@
 """Checks that NATS connects the servers of a cluster with each other.
 
-The servers may use different NATS servers. If these lose each other, messages that are published at one do
-not reach the partitions whose leader uses the other. NATS tells nobody. So each server asks the others, over
-the connections between servers, to publish a message for it on NATS. If this does not arrive twice in a row,
-the path is reported as a problem. When messages arrive again, the time in between is a gap
+The servers may use different NATS servers. If the route between those breaks, messages published at one do
+not reach the partitions whose leader uses the other, and NATS reports no error. Each server therefore asks
+the others, over their direct connections, to publish a probe for it on NATS. If two consecutive probes are
+lost, the path is reported as a problem. When probes arrive again, the outage is recorded
 (`net/nats/gaps.py`).
 
 Invariants:
-* A path is judged only while both servers are connected to NATS, and NATS answers: other problems have
-  reports of their own.
-* Servers that do not know the request are not judged.
+- A path is checked only while both servers are connected to a responsive NATS server. Other failures are
+  reported elsewhere.
+- Servers whose version does not support the request are not checked.
 """
 
 from __future__ import annotations
@@ -29,30 +29,30 @@ from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.gaps import Gap, Gaps
 
 NATS_PATH = "nats.path"
-CHECK_SECONDS = 5.0
-ARRIVAL_SECONDS = 3.0
-MISSES = 2  # in a row, before a path counts as broken
+PROBE_INTERVAL = 5.0
+PROBE_TIMEOUT = 3.0
+MAX_LOST_PROBES = 2  # consecutive lost probes until a path counts as broken
 
 logger = logging.getLogger("liftbridge.nats")
 
 
 @dataclass
-class _Path:
-    """The way from the NATS server of another broker to that of this one."""
+class _NatsRoute:
+    """The state of the route from another broker's NATS server to this broker's."""
 
     arrived: int  # when a message last arrived, ns since the epoch
     misses: int = 0
     reason: str = ""  # why it is broken; empty while it works
 
 
-class NatsPaths:
-    """See the module. `run` is the task that owns it.
+class NatsRouteMonitor:
+    """Probes whether NATS delivers each broker's messages to this server. Call `run`.
 
     Arguments:
-        others: returns the ids of the other brokers that take part.
-        publishes, receives: the connections for published messages and for those of partitions.
-        inboxes: begins the subjects for these messages.
-        gaps: gets the times without a path.
+        others: returns the ids of the other connected brokers.
+        publishes, receives: the NATS connections for publishing and for the partitions' subscriptions.
+        inboxes: the subject prefix of the probes.
+        gaps: records the periods in which a path was broken.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class NatsPaths:
         self._inbox = f"{inboxes}.{secrets.token_hex(11)}"
         self._ask = ask
         self._gaps = gaps
-        self._paths: dict[str, _Path] = {}
+        self._paths: dict[str, _NatsRoute] = {}
         self._sink = CollectingSink(self)
         self._numbers = itertools.count(1)
         self._waiting: dict[bytes, trio.Event] = {}
@@ -84,7 +84,7 @@ class NatsPaths:
         return {broker: path.reason for broker, path in self._paths.items() if path.reason}
 
     async def answer(self, payload: bytes) -> bytes:
-        """Publish a message for another broker. Returns the name of the NATS server; empty without one."""
+        """Publish a probe for another broker. Returns the NATS server's name, or b"" if nothing was sent."""
         subject = payload.decode("ascii", "replace")
         sent = (
             subject.startswith(self._inboxes)
@@ -104,7 +104,7 @@ class NatsPaths:
         """Check all paths until cancelled."""
         await self._receives.subscribe(f"{self._inbox}.*", self._sink, on_change=lambda _: None)
         while True:
-            await trio.sleep(CHECK_SECONDS)
+            await trio.sleep(PROBE_INTERVAL)
             brokers = {self._broker, *self._others()}
             for gone in self._paths.keys() - brokers:
                 del self._paths[gone]
@@ -113,7 +113,7 @@ class NatsPaths:
                     nursery.start_soon(self._check, broker)
 
     async def _check(self, broker: str) -> None:
-        """Let a broker publish a message, and wait for it."""
+        """Ask a broker to publish a probe, and wait for it to arrive."""
         receives = self._receives
         if not receives.connected or f"{self._inbox}.*" in receives.missing:
             return
@@ -125,7 +125,7 @@ class NatsPaths:
             server = await (self.answer(subject) if own else self._ask(broker, NATS_PATH, subject))
             if not server:
                 return
-            with trio.move_on_after(ARRIVAL_SECONDS):
+            with trio.move_on_after(PROBE_TIMEOUT):
                 await arrival.wait()
         except NoAnswerError:
             return
@@ -138,16 +138,16 @@ class NatsPaths:
 
     def _works(self, broker: str) -> None:
         now = time.time_ns()
-        path = self._paths.setdefault(broker, _Path(now))
+        path = self._paths.setdefault(broker, _NatsRoute(now))
         if path.reason:
             logger.info("NATS delivers again what is published at the NATS server of %s", broker)
             self._gaps.add(Gap(path.arrived, now, path.reason))
         path.arrived, path.misses, path.reason = now, 0, ""
 
     def _fails(self, broker: str, server: str) -> None:
-        path = self._paths.setdefault(broker, _Path(time.time_ns()))
+        path = self._paths.setdefault(broker, _NatsRoute(time.time_ns()))
         path.misses += 1
-        if path.misses < MISSES or path.reason:
+        if path.misses < MAX_LOST_PROBES or path.reason:
             return
         path.reason = (
             f"NATS does not deliver from {server}, the NATS server of {broker}, to "

@@ -1,7 +1,7 @@
-"""Brings an older copy of a data directory up to date from the other servers (`datadir/revision.py`).
+"""Updates a data directory that was restored from an outdated copy (`datadir/revision.py`).
 
-The server joins its cluster again as another Raft node (`initial_journal.replace_journal`), and all its
-replicas are filled.
+The server rejoins its cluster as a new Raft node (`initial_journal.replace_journal`), and all its replicas
+are refilled from the other servers.
 
 Invariant: metadata is replaced only while the other servers have a controller. This server gives up its old
 Raft node, so they need a majority without it.
@@ -18,7 +18,7 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.cluster.bootstrap import Search
+from liftbridge.broker.cluster.bootstrap import ClusterSearch
 from liftbridge.broker.cluster.discovery import Discovery
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.revision import REVISION_FILE, Revisions
@@ -27,31 +27,30 @@ from liftbridge.broker.peers import ServerIdentity
 
 logger = logging.getLogger("liftbridge.cluster")
 
-# How long a start waits for other servers that know how new this data directory should be.
-COMPARE_SECONDS = 1.0
-# A server that was the controller until it stopped may be taken for it for a while.
-CONTROLLER_SECONDS = 1.5
+# How long startup waits for other servers that know the latest revision of this data directory.
+REVISION_CHECK_TIMEOUT = 1.0
+# If this server was the controller when it stopped, the others may still think so for this long.
+STALE_CONTROLLER_SECONDS = 1.5
 
 Identify: TypeAlias = Callable[[str], Awaitable[ServerIdentity | None]]
 
 
 async def replace_old_copy(
-    data: DataDirectory, revisions: Revisions, discovery: Discovery, identify: Identify, search: Search
+    data: DataDirectory, revisions: Revisions, discovery: Discovery, identify: Identify, search: ClusterSearch
 ) -> None:
     """Replace the metadata if another server knows a newer revision of this data directory.
 
-    Servers that are not there are waited for only a moment. If they return later, the handshake with them
-    finds out.
+    Absent servers are waited for only briefly. If they return later, the handshake detects the old copy.
 
     Arguments:
-        identify: connects to a server and returns its identity, or None if it belongs to no cluster or does
-            not answer. The revisions are compared meanwhile.
-        search: gets the reason for waiting.
+        identify: connects to a server, which also compares revisions, and returns its identity. Returns None
+            if the server belongs to no cluster or does not respond.
+        search: updated with the reason for waiting.
 
     Raises BootstrapError.
     """
     asked: set[str] = set()
-    with trio.move_on_after(COMPARE_SECONDS):
+    with trio.move_on_after(REVISION_CHECK_TIMEOUT):
         while True:
             for server_id in [*discovery.announced]:
                 if server_id not in asked and await identify(server_id) is not None:
@@ -81,14 +80,14 @@ async def replace_old_copy(
 
 
 async def _wait_controller(cluster_id: uuid.UUID | None, discovery: Discovery, identify: Identify) -> None:
-    """Wait until the other servers have had a controller for longer than they would follow this one."""
+    """Wait until the other servers have had a controller for so long that it cannot be this server."""
     since = None
     while True:
         if not await _others_have_controller(cluster_id, discovery, identify):
             since = None
         elif since is None:
             since = trio.current_time()
-        elif trio.current_time() >= since + CONTROLLER_SECONDS:
+        elif trio.current_time() >= since + STALE_CONTROLLER_SECONDS:
             return
         await discovery.ask_and_wait()
 

@@ -1,7 +1,7 @@
-"""The part of the server that makes it a member of its cluster, with the metadata of the cluster.
+"""The service that loads the cluster's metadata and makes this server a member.
 
-It opens the metadata first, and the partitions open from that. The server takes part in the cluster from
-`join` on, when it can answer the other servers.
+It opens the metadata first, from which the partitions are then opened. The server participates in the cluster
+only from `join` on, when it can respond to the other servers.
 
 Tests: tests/system/clustering/test_cluster.py, tests/system/clustering/test_stop_wait.py.
 """
@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from liftbridge.broker.cluster.cluster import Cluster
-from liftbridge.broker.cluster.nats_paths import NATS_PATH, NatsPaths
+from liftbridge.broker.cluster.nats_paths import NATS_PATH, NatsRouteMonitor
 from liftbridge.broker.cluster.sessions import LocalPartitions
-from liftbridge.broker.cluster.stop_wait import STOPS, StopWait
+from liftbridge.broker.cluster.stop_wait import STOPS, ShutdownDelay
 from liftbridge.broker.cluster.upgrade import UPGRADE, UpgradeManager
 from liftbridge.broker.connections.part import Connections
 from liftbridge.broker.datadir.part import Storage
@@ -26,16 +26,16 @@ from liftbridge.util.prometheus import Families
 
 
 class Metadata(Part):
-    """See the module.
+    """The service that owns the cluster membership and the metadata controller.
 
     Attributes:
-        cluster: the place of this server among the others.
-        stop_wait: lets this server stop when the others can do without it.
+        cluster: this server's membership.
+        stop_wait: delays a shutdown until the cluster can tolerate it.
         upgrade: finishes or holds an upgrade.
     """
 
     controller: Controller
-    stop_wait: StopWait
+    stop_wait: ShutdownDelay
     upgrade: UpgradeManager
     _is_open = False
 
@@ -44,7 +44,7 @@ class Metadata(Part):
         connections = parts[Connections]
         self.cluster = cluster = Cluster(parts)
         connections.rpc.add([cluster.peers.service], starting=True)
-        self._nats_paths = NatsPaths(
+        self._nats_paths = NatsRouteMonitor(
             parts.data.server_id,
             lambda: cluster.peers.linked,
             connections.publishes,
@@ -61,7 +61,7 @@ class Metadata(Part):
         """
         cluster = self.cluster
         self.controller = await cluster.open()
-        self.stop_wait = StopWait(cluster, self.controller)
+        self.stop_wait = ShutdownDelay(cluster, self.controller)
         delay = self._config.clustering.upgrade_finish_delay / 1e9
         self.upgrade = UpgradeManager(self.controller, self._data, cluster.ask_any, delay)
         cluster.answers |= {
@@ -72,7 +72,7 @@ class Metadata(Part):
         self._is_open = True
 
     async def join(self, partitions: LocalPartitions, storage: Storage) -> None:
-        """Take part in the cluster. Returns when the other servers can connect to this one."""
+        """Start participating in the cluster. Returns when the other servers can connect to this one."""
         await self.tasks.start(
             partial(
                 self.cluster.run,
@@ -117,7 +117,7 @@ class Metadata(Part):
         controller, state = self.controller, self.controller.state
         for name, text, value in (
             ("metadata_applied_index", "Index of the newest operation applied.", state.applied_index),
-            ("metadata_term", "Term of the consensus on metadata.", controller.consensus.core.term),
+            ("metadata_term", "Current Raft term.", controller.consensus.core.term),
             ("metadata_leader", "1 when this server is the controller.", controller.is_leader),
             ("metadata_failed", "1 when no metadata can be changed.", bool(controller.failure)),
             ("streams", "Streams.", len(state.streams)),
@@ -133,5 +133,5 @@ class Metadata(Part):
         text = "Partitions that got a leader which may lack committed messages."
         unclean = self.cluster.sessions.unclean_elections if self.cluster.runs else 0
         found.counter("unclean_elections_total", text, unclean)
-        text = "Servers whose NATS server does not deliver to that of this one."
+        text = "Servers whose NATS server does not deliver to this server's NATS server."
         found.gauge("nats_broken_paths", text, len(self._nats_paths.broken))

@@ -6,10 +6,10 @@ so a new controller continues where the last one stopped. The controller compute
 change, because that involves all partitions.
 
 Invariants:
-- A broker never unregisters itself. It first gives up being the controller (`membership.py`), because another
-  voter has to remove its vote.
-- A voter is unregistered only if the other running voters are a majority. An operator may stop it at once,
-  and they could otherwise not even remove its vote.
+- A broker never unregisters itself. It first hands over the controller role (`membership.py`), because
+  another voter has to remove it from Raft.
+- A voter is unregistered only if the other running voters form a majority. An operator may stop it at once,
+  and without a majority the others could not even remove it from Raft.
 
 Tests: tests/system/clustering/test_reassignment.py, tests/system/clustering/test_broker_removal.py.
 """
@@ -31,14 +31,14 @@ from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# The shortest pause between two checks. Moving a replica takes longer.
-LOOK_SECONDS = 0.2
-# The pause after a refused operation. The next one is computed again.
-AGAIN_SECONDS = 1.0
+# The minimum interval between two checks. Moving a replica takes longer.
+MIN_CHECK_INTERVAL = 0.2
+# The delay after a refused operation, before the next one is computed.
+RETRY_DELAY = 1.0
 
 # The default replication factor of internal streams in a larger cluster. One server may fail while another
 # one restarts.
-GROWN_REPLICAS = 3
+INTERNAL_REPLICATION_FACTOR = 3
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -47,12 +47,12 @@ def replication_factors(config: Config) -> Mapping[str, int]:
     """Return the replication factor of each internal stream by name, for a cluster with enough servers."""
     configured = config.cursors.stream_replication_factor
     return {
-        ACTIVITY_STREAM: GROWN_REPLICAS,
-        CURSORS_STREAM: configured if configured > 0 else GROWN_REPLICAS,
+        ACTIVITY_STREAM: INTERNAL_REPLICATION_FACTOR,
+        CURSORS_STREAM: configured if configured > 0 else INTERNAL_REPLICATION_FACTOR,
     }
 
 
-class Reassignments:
+class ReplicaReassigner:
     """Reassigns replicas while this broker is the controller. Call `run`.
 
     `own` has the replication factor of each internal stream by name.
@@ -72,7 +72,7 @@ class Reassignments:
             if operation is not None:
                 await self._propose(operation)
                 continue
-            await trio.sleep(LOOK_SECONDS)
+            await trio.sleep(MIN_CHECK_INTERVAL)
             try:
                 if self._controller.is_leader:
                     await consensus.wait_applied(seen + 1)
@@ -92,7 +92,7 @@ class Reassignments:
         return None if isinstance(found, UnregisterBroker) and self._is_needed(found.broker) else found
 
     def _is_needed(self, broker: str) -> bool:
-        """Whether Raft cannot do without a broker yet."""
+        """Whether a broker is the controller or is needed for the Raft majority."""
         voters = self._controller.consensus.core.members.voters
         others = [each for each in self._controller.state.brokers.values() if each.id != broker]
         running = sum(each.alive and each.node_id in voters for each in others)
@@ -105,4 +105,4 @@ class Reassignments:
             if error.text != self._refusal:  # the refusal may last for a whole upgrade
                 self._refusal = error.text
                 logger.info("%s was refused: %s", type(operation).__name__, error.text)
-            await trio.sleep(AGAIN_SECONDS)
+            await trio.sleep(RETRY_DELAY)

@@ -1,16 +1,16 @@
 """Registers this broker in the metadata, at every start and whenever its record is lost.
 
-A registration identifies the process, says how the previous one ended, and has the broker's addresses. The
-index of its log entry is the broker epoch, which distinguishes this process from earlier ones. The record can
-be lost when a cluster is restored from a copy, or when another process registers under the same id. The
+A registration identifies the process, states how the previous one ended, and lists the broker's addresses.
+The index of its log entry is the broker epoch, which distinguishes this process from earlier ones. The record
+can be lost when a cluster is restored from a copy, or when another process registers under the same id. The
 broker then registers again.
 
 Invariant: the record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads
 nor follows partitions.
 
 Some brokers can never register: those with a version that the cluster no longer supports, and those that were
-removed. `refusal` has the reason, and they should stop. A removed broker that begins anew, with an empty data
-directory or new metadata, may return.
+removed. They should stop, and `refusal` has the reason. A removed broker may return with an empty data
+directory or replaced metadata.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ import trio
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.util.backoff import Backoff
 
 logger = logging.getLogger("liftbridge.cluster")
 
-# The first attempts of a start usually fail only because the links to other servers are still being opened.
+# At startup, the first attempts usually fail only because the links to other servers are not open yet.
 FIRST_RETRY_DELAY = 0.05
 MAX_RETRY_DELAY = 0.5
 
@@ -54,7 +55,7 @@ class Registration:
 
     async def run(self) -> None:
         """Keep this broker registered until cancelled."""
-        delay = FIRST_RETRY_DELAY
+        backoff = Backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             if self.epoch is None:
                 try:
@@ -68,6 +69,6 @@ class Registration:
                     self.hindrance = error.text
                 else:
                     self.hindrance = ""
-                    delay = MAX_RETRY_DELAY  # this server may still have to apply its record
-            await trio.sleep(delay)
-            delay = min(2 * delay, MAX_RETRY_DELAY)
+                    # Do not retry early: this server may still have to apply its own record.
+                    backoff = Backoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
+            await trio.sleep(backoff.next_delay())

@@ -1,16 +1,16 @@
 """Lets a server that was removed from its cluster join again with its old data directory.
 
-By default such a server refuses to start: a machine that is switched on once more should not undo a removal.
-In Kubernetes, a new pod gets the name and the volume of an earlier one, and means that the server is wanted.
-`clustering.rejoin` is therefore a text that changes when somebody wants the server back. The chart sets the
-id of the pod, so a container that restarts in the same pod does not join again.
+By default such a server refuses to start, because merely rebooting a machine should not undo a removal. In
+Kubernetes, however, a new pod inherits the name and volume of an earlier one and is meant to join.
+`clustering.rejoin` is therefore a token that the operator changes to bring the server back. The Helm chart
+sets it to the pod id, so a container that restarts in the same pod does not rejoin.
 
-The file `rejoin` has the last text with which the server was a member, and whether it was removed since. To
-join again, the server becomes another Raft node (`initial_journal.replace_journal`).
+The file `rejoin` stores the token with which the server was last a member, and whether it has been removed
+since. To rejoin, the server becomes a new Raft node (`initial_journal.replace_journal`).
 
-Invariant: old replicas never count as in sync. The metadata has no replicas of a removed server, and its logs
-count as incomplete. `Streams.clean_up` deletes those that moved to other servers. A log that gets its
-partition back before that is compared with the log of the leader.
+Invariant: old replicas never count as in sync. The metadata assigns no replicas to a removed server, and its
+logs count as incomplete. `Streams.clean_up` deletes those that moved to other servers. If a partition is
+assigned back before that, its log is compared with the leader's.
 
 All calls block. Use them in worker threads.
 
@@ -32,8 +32,8 @@ _MEMBER, _REMOVED = "member", "removed"
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class Rejoining:
-    """Remembers the removal of this server.
+class RejoinState:
+    """The stored record of whether this server was removed from its cluster and may rejoin.
 
     Arguments:
         wanted: `clustering.rejoin`, "" if it is not set.
@@ -50,11 +50,11 @@ class Rejoining:
 
     @property
     def allowed(self) -> bool:
-        """Whether somebody wants the server back since it was last a member."""
+        """Whether `clustering.rejoin` is set and has changed since the server was last a member."""
         return bool(self._wanted) and self._wanted != self._last
 
     def begin_anew(self) -> bool:
-        """Replace the metadata if the server was removed and is wanted back. Returns whether that was done.
+        """Replace the metadata if the server was removed and may rejoin. Returns whether it was replaced.
 
         Raises BootstrapError, OSError.
         """

@@ -1,7 +1,6 @@
-"""Gives the data directory new revisions, and exchanges them with the other servers.
+"""Periodically increases the revision of the data directory and sends it to the other servers.
 
-`datadir/revision.py` says what revisions are for. Servers also name them in each handshake, so a lost message
-costs nothing.
+`datadir/revision.py` explains revisions. Every handshake also carries them, so a lost message is harmless.
 
 Tests: tests/broker/datadir/test_revision.py, tests/system/clustering/test_lost_data.py.
 """
@@ -20,9 +19,9 @@ from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.proto import internal_pb2
 
 REVISION = "data.revision"
-# How often the data directory gets a new revision while something is stored.
-RISE_SECONDS = 60.0
-LOOK_SECONDS = 5.0
+# How often the revision increases while data is being written.
+REVISION_INTERVAL = 60.0
+POLL_INTERVAL = 5.0
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -41,15 +40,14 @@ class RevisionExchange:
         self._linked = linked
 
     async def run(self, stored: Callable[[], object]) -> None:
-        """Renew the revision from time to time while something is stored, until cancelled. `stored` returns
-        something that changes then."""
+        """Increase the revision periodically until cancelled, provided that `stored()` has changed."""
         seen, since = stored(), trio.current_time()
         while True:
-            await trio.sleep(LOOK_SECONDS)
-            if stored() != seen and trio.current_time() >= since + RISE_SECONDS:
+            await trio.sleep(POLL_INTERVAL)
+            if stored() != seen and trio.current_time() >= since + REVISION_INTERVAL:
                 seen, since = stored(), trio.current_time()
                 if await self.renew():
-                    await self._tell()
+                    await self._broadcast()
             elif self._revisions.unsaved:
                 await self._store(self._revisions.save)
 
@@ -65,12 +63,12 @@ class RevisionExchange:
             return False
         return True
 
-    async def _tell(self) -> None:
-        """Tell the connected servers the new revision."""
+    async def _broadcast(self) -> None:
+        """Send the new revision to the connected servers."""
         revisions = self._revisions
         message = internal_pb2.NewRevision(server_id=revisions.server_id, revision=revisions.own)
         for server_id in self._linked():
-            with suppress(UnreachableError, LostError):  # one of an earlier version does not answer
+            with suppress(UnreachableError, LostError):  # earlier versions do not respond
                 await self._ask(server_id, REVISION, message.SerializeToString())
 
     async def answer(self, payload: bytes) -> bytes:

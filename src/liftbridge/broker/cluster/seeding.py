@@ -7,13 +7,14 @@ import uuid
 import trio
 
 from liftbridge.broker.cluster.discovery import Discovery
-from liftbridge.broker.cluster.seed_election import GONE_SECONDS, SeedElection, Step
+from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SeedAction, SeedElection
 from liftbridge.net.nats.presence import Presence
 
 
-class Seeding:
-    """A seed that looks for a cluster. Call `begin` before this server listens for announcements, and then
-    `step` until a cluster is found or created.
+class SeedCandidate:
+    """Runs the seed election for this server over NATS.
+
+    Call `begin` before subscribing to announcements, then `step` until a cluster is found or created.
 
     Attributes:
         claim: the id of the cluster that it is about to create, or None.
@@ -27,13 +28,13 @@ class Seeding:
         self._election: SeedElection | None = None
         self._listens = False
         self._sole: bool | None = None
-        self._again = 0.0  # when to listen again
+        self._resubscribe_at = 0.0  # when to resubscribe
 
     async def begin(self) -> None:
-        """Find out who is there already."""
+        """Check whether other servers are present, and start the election."""
         self._sole = await self._presence.hold()
         self._listens = True
-        alone = self._sole and await self._discovery.nobody_hears(self._presence)
+        alone = self._sole and await self._discovery.announce_and_check_alone(self._presence)
         self._election = SeedElection(
             self._own_id,
             trio.current_time(),
@@ -41,19 +42,19 @@ class Seeding:
             clustered=self._presence.is_clustered,
         )
 
-    async def step(self) -> Step:
-        """Look again, and return what to do."""
-        assert self._election is not None, "begin comes first"
+    async def step(self) -> SeedAction:
+        """Check for other seeds and return the next action."""
+        assert self._election is not None, "begin() must be called first"
         now = trio.current_time()
-        if self._listens or now >= self._again:
+        if self._listens or now >= self._resubscribe_at:
             self._sole = await self._presence.hold()
             now = trio.current_time()
-        heard = self._discovery.heard_since(now - GONE_SECONDS)
+        heard = self._discovery.heard_since(now - SEED_EXPIRY)
         rivals = {name: each.cluster_id is not None for name, each in heard.items() if each.seeds}
         step = self._election.step(now, sole=self._sole, rivals=rivals)
-        if not step.listens and (self._listens or now >= self._again):
+        if not step.listens and (self._listens or now >= self._resubscribe_at):
             await self._presence.release()
-            self._again = now + step.pause
+            self._resubscribe_at = now + step.pause
         self._listens = step.listens
         self.claim = (self.claim or uuid.uuid4()) if step.claims else None
         return step

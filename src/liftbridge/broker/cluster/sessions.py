@@ -1,17 +1,16 @@
-"""Broker sessions: heartbeats, leases, and the controller's decisions about brokers that stop sending
-heartbeats.
+"""Broker sessions: heartbeats, leases, and the controller's decisions about silent brokers.
 
-Each broker sends a heartbeat to the controller twice a second, including the controller itself. A pure state
-machine (`core/metadata/controller_decisions.py`) decides what follows, such as fencing a silent broker. It is
-created whenever this broker becomes the controller, and its operations are proposed here. The answer to a
-heartbeat also renews the broker's lease. Until the lease expires, the broker may lead partitions without
-asking (`core/replication/lease.py`).
+Each broker, including the controller itself, sends a heartbeat to the controller twice a second. A pure state
+machine (`core/metadata/controller_decisions.py`) decides on the consequences, such as fencing a silent
+broker. It is created whenever this broker becomes the controller, and its operations are proposed here. The
+response to a heartbeat also renews the broker's lease, which lets it lead partitions without further
+confirmation (`core/replication/lease.py`).
 
-An operator can force an election for partitions that no broker can lead without data loss. Any broker passes
-the request on to the controller (`force`). Every election that may have lost messages is counted and logged.
+An operator can force an election for partitions that no broker can lead without data loss. Any broker
+forwards the request to the controller (`force`). Every election that may lose messages is counted and logged.
 
-To choose among incomplete replicas, the controller needs the ends of their logs. The answer to a heartbeat
-requests them, and the next heartbeat, which follows at once, contains them.
+To choose among incomplete replicas, the controller needs their log end offsets. It requests them in a
+heartbeat response, and the broker immediately sends another heartbeat that contains them.
 
 Invariants:
 - A lease starts at the time at which the heartbeat was sent. The broker must also have applied everything
@@ -19,8 +18,8 @@ Invariants:
 - The controller confirms a session only if a majority confirms the controller after the heartbeat has
   arrived.
 - A new controller gives every broker a full session. No broker is fenced for silence before that.
-- A broker that has started is active only when its replicas that count as in sync are proven complete, or
-  count no more. Otherwise it could be elected before its leader notices that its disk has lost something.
+- A restarted broker becomes active only when each of its replicas in an ISR is proven complete or has left
+  the ISR. Otherwise it could be elected before the leader notices that its disk has lost data.
 - Only the controller proposes operations of the state machine. After a change of controller, they are
   computed again from the current metadata.
 
@@ -40,8 +39,8 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.cluster.registration import Registration
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import Links, NoAnswerError, answer, answer_not_controller
-from liftbridge.broker.metadata.raft_node import BusyError, NotLeadingError
+from liftbridge.broker.metadata.forwarding import BrokerLinks, NoAnswerError, answer, answer_not_controller
+from liftbridge.broker.metadata.raft_node import NotLeadingError, TooManyWaitersError
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.metadata.broker_operations import RegisterBroker
 from liftbridge.core.metadata.comparison import Position
@@ -59,19 +58,19 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 HEARTBEAT = "session.heartbeat"
 FORCE = "leaders.force"
-# How often a broker that has started looks whether its replicas are proven.
-PROOF_SECONDS = 0.05
-# The maximum number of stalled leaders in a heartbeat. The others follow when these are replaced.
+# How often a restarted broker checks whether its in-sync replicas have been proven complete.
+PROOF_POLL_INTERVAL = 0.05
+# The maximum number of stalled leaders in a heartbeat. The rest are reported once these are replaced.
 STALLED_PER_HEARTBEAT = 1024
 
 Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, Position]]
-# Has the current leaders transfer their partitions. Raises MetadataError.
+# Asks the current leaders to hand over their partitions. Raises MetadataError.
 Move = Callable[[ChangeLeaders], Awaitable[None]]
 
 
 @dataclass(frozen=True)
 class LocalPartitions:
-    """The access of sessions to the partitions of this broker.
+    """The callbacks through which `BrokerSessions` inspects and moves this broker's partitions.
 
     Attributes:
         positions: returns where the logs of the given replicas end.
@@ -90,13 +89,13 @@ class LocalPartitions:
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class Sessions:
+class BrokerSessions:
     """The session of this broker, and those of all brokers while it is the controller. Call `run`.
 
     Attributes:
         leaving: whether this broker is stopping. Other brokers then lead its partitions.
         yielding: whether this broker is about to stop and still transfers its partitions itself.
-        declines: whether it wants no leaderships, because only others can store messages.
+        declines: whether it declines leaderships, because its disk cannot store messages but others can.
         hindrance: why the controller does not accept this broker yet. Empty when it does.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
@@ -105,14 +104,13 @@ class Sessions:
         self,
         controller: Controller,
         registration: Registration,
-        links: Links,
+        links: BrokerLinks,
         lease: Lease,
         roles: LocalPartitions,
         *,
         timeouts: Timeouts,
         rebalance_leaders: bool,
     ) -> None:
-        """`lease` and `roles` belong to this broker. `rebalance_leaders` is passed to `Control`."""
         self._timeouts = timeouts
         self._rebalance_leaders = rebalance_leaders
         self._lease = lease
@@ -127,7 +125,7 @@ class Sessions:
         self._stalled: StalledLeaders | None = None
         self._wanted: Collection[PartitionKey] = ()
         self._beat_now = trio.Event()
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         self._changed = trio.Event()
         self.hindrance = ""
         controller.subscribe(self._on_operation, self._on_restored)
@@ -145,8 +143,7 @@ class Sessions:
             await self._changed.wait()
 
     async def wait_left(self) -> None:
-        """Wait until the controller has fenced this broker, which has announced its stop. Other brokers lead
-        its partitions then, if there are any."""
+        """Wait until the controller has fenced this stopping broker and reassigned its leaderships."""
         while self._controller.state.registry.alive(self._controller.broker):
             await self._changed.wait()
 
@@ -156,8 +153,7 @@ class Sessions:
         self._beat_now.set()
 
     async def run(self) -> None:
-        """Keep the session of this broker, and manage all sessions while it is the controller. Runs until
-        cancelled."""
+        """Maintain this broker's session, and all sessions while it is the controller, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_session)
             nursery.start_soon(self._decide, nursery)
@@ -171,7 +167,7 @@ class Sessions:
                 await self._beat()
                 pause = self._timeouts.heartbeat_interval
             else:
-                pause = PROOF_SECONDS
+                pause = PROOF_POLL_INTERVAL
             with trio.move_on_after(pause):
                 await self._beat_now.wait()
 
@@ -218,7 +214,7 @@ class Sessions:
         except NoAnswerError:
             pass
         except DecodeError as error:
-            logger.warning("the answer of the controller to a heartbeat is not readable: %s", error)
+            logger.warning("the controller's response to a heartbeat cannot be decoded: %s", error)
         return None
 
     # -- forced elections
@@ -236,7 +232,7 @@ class Sessions:
         await self._controller.ask_leader(FORCE, question.SerializeToString())
 
     async def answer_force(self, payload: bytes) -> bytes:
-        """Answer a broker that passes on a forced election. Raises OperationError for an invalid request."""
+        """Handle a forced election that a broker forwards. Raises OperationError for an invalid request."""
         message = decode_message(internal_pb2.ForceLeaders, payload, "a forced election")
         if self._control is None:
             return answer_not_controller()
@@ -269,7 +265,7 @@ class Sessions:
             control.stated(broker, epoch, dict(map(_decode, message.positions)))
         self._wake()
         wanted = control.wanted().get(broker, ())
-        if result is HeartbeatResult.CONFIRMED and not await self._leads_still():
+        if result is HeartbeatResult.CONFIRMED and not await self._confirm_leadership():
             return internal_pb2.HeartbeatAnswer(not_controller=True).SerializeToString()
         return internal_pb2.HeartbeatAnswer(
             confirmed=result is HeartbeatResult.CONFIRMED,
@@ -278,15 +274,17 @@ class Sessions:
             wanted=map(_encode_replica, wanted),
         ).SerializeToString()
 
-    async def _leads_still(self) -> bool:
-        """Whether a majority confirms that this broker still is the controller. After a suspension it may
-        have been replaced without knowing. A session that it confirmed then would give a broker a lease
-        beside that of the new leader."""
+    async def _confirm_leadership(self) -> bool:
+        """Whether a majority confirms that this broker is still the controller.
+
+        After a suspension it may have been replaced without knowing. Confirming a session then could extend
+        the lease of a leader that the new controller has already replaced.
+        """
         if self._consensus.alone:
             return True
         try:
             await self._consensus.read_index()
-        except (NotLeadingError, BusyError):
+        except (NotLeadingError, TooManyWaitersError):
             return False
         return True
 
@@ -311,7 +309,7 @@ class Sessions:
         self._beat_now.set()
         try:
             while self._consensus.leads and self._consensus.core.term == term:
-                self._news = trio.Event()
+                self._wakeup = trio.Event()
                 now = trio.current_time()
                 deposed = stalled.due(now)
                 for each in deposed:
@@ -323,17 +321,19 @@ class Sessions:
                     )
                 operations = [*control.due(now), *deposed]
                 if operations:
-                    urgent, moves = self._divided(operations)
+                    urgent, moves = self._split_transfers(operations)
                     for move in moves:
                         nursery.start_soon(self._propose, control, [move], self._roles.change_leaders)
                     await self._propose(control, urgent, self._controller.propose)
                     continue
                 with trio.move_on_at(control.next_due()):
-                    await self._news.wait()
+                    await self._wakeup.wait()
         finally:
             self._control = self._stalled = None
 
-    def _divided(self, operations: Iterable[Operation]) -> tuple[list[Operation], list[ChangeLeaders]]:
+    def _split_transfers(
+        self, operations: Iterable[Operation]
+    ) -> tuple[list[Operation], list[ChangeLeaders]]:
         """Split operations into those to propose at once, and leadership transfers. A transfer needs the
         current leader and takes a while, and nothing else should wait for it."""
         urgent: list[Operation] = []
@@ -377,7 +377,7 @@ class Sessions:
             and isinstance(outcome, Stream)
             and any(not outcome.partitions[each].leader for each in operation.partitions)
         ):
-            self._beat_now.set()  # the answer asks where the logs of the partitions end
+            self._beat_now.set()  # the response will request the log end offsets of the partitions
         self._on_restored()
 
     def _note_unclean(self, index: int, outcome: Changed) -> None:
@@ -400,7 +400,7 @@ class Sessions:
         self._wake()
 
     def _wake(self) -> None:
-        self._news.set()
+        self._wakeup.set()
 
 
 def _encode_replica(replica: PartitionKey) -> internal_pb2.ReplicaId:
@@ -409,7 +409,6 @@ def _encode_replica(replica: PartitionKey) -> internal_pb2.ReplicaId:
 
 
 def _decode_replica(message: internal_pb2.ReplicaId) -> PartitionKey:
-    """Raises OperationError."""
     return decode_stream_id(message.stream_id), message.partition
 
 
@@ -425,7 +424,6 @@ def _encode(replica: PartitionKey, position: Position) -> internal_pb2.ReplicaPo
 
 
 def _decode(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, Position]:
-    """Raises OperationError."""
     return _decode_replica(message.replica), Position(
         message.last_epoch, message.next_offset, message.synced_offset, message.lost, message.damaged
     )

@@ -1,11 +1,11 @@
-"""The wait before an orderly stop, until the other servers can do without this one.
+"""Delays a graceful shutdown until the cluster can tolerate the loss of this server.
 
-Whoever restarts servers one by one should stop the next one only when the last one has caught up. With
-`clustering.stop.wait`, a server sees to that itself: after SIGTERM it continues as before until all servers
-take part and all replicas are in sync.
+In a rolling restart, the next server should stop only when the previous one has caught up. With
+`clustering.stop.wait`, a server enforces that itself: after SIGTERM it keeps serving until all servers are
+active and all replicas are in sync.
 
-When all servers stop at once, nobody will catch up any more. So servers tell each other that they are to
-stop, and a server does not wait when it is connected to no other one that stays.
+When all servers stop at once, none will catch up. Servers therefore ask each other whether they are stopping,
+and a server does not wait if all its connected peers are.
 
 Tests: tests/system/clustering/test_stop_wait.py.
 """
@@ -25,15 +25,15 @@ from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
 
 STOPS = "server.stops"
-LOOK_SECONDS = 0.5
-# How long another server may take to say whether it stops. Servers that take longer stay.
-ANSWER_SECONDS = 1.0
+POLL_INTERVAL = 0.5
+# A server that does not respond within this time is assumed to keep running.
+REQUEST_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class StopWait:
-    """See the module."""
+class ShutdownDelay:
+    """Delays this server's shutdown until all servers are active and all replicas are in sync."""
 
     def __init__(self, cluster: Cluster, controller: Controller) -> None:
         self._cluster = cluster
@@ -42,30 +42,30 @@ class StopWait:
         self._stops = False
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer another server that asks whether this one is to stop."""
+        """Respond to another server that asks whether this one is stopping."""
         return b"1" if self._stops else b""
 
     async def wait(self, seconds: float) -> None:
-        """Wait until this server can stop, for at most `seconds`. Other servers learn that it is to stop."""
+        """Mark this server as stopping, and wait at most `seconds` until it is safe to stop."""
         self._stops = True
         if not seconds:
             return
-        told = ""
+        logged = ""
         with trio.move_on_after(seconds) as limit:
             while (
                 not self._cluster.removal
                 and (reason := await self._hindrance())
-                and await self._somebody_stays()
+                and await self._any_peer_stays()
             ):
-                if reason != told:
+                if reason != logged:
                     logger.info("the stop waits for the other servers: %s", reason)
-                    told = reason
-                await trio.sleep(LOOK_SECONDS)
+                    logged = reason
+                await trio.sleep(POLL_INTERVAL)
         if limit.cancelled_caught:
-            logger.warning("stopping after %g seconds although %s", seconds, told)
+            logger.warning("stopping after %g seconds although %s", seconds, logged)
 
     async def _hindrance(self) -> str:
-        """What is not as it should be. Empty if this server can stop."""
+        """Return why it is not safe to stop yet, or "" if it is."""
         absent = [each.id for each in self._state.brokers.values() if each.state is BrokerState.FENCED]
         if absent:
             return f"{', '.join(sorted(absent))} {'takes' if len(absent) == 1 else 'take'} no part"
@@ -76,20 +76,20 @@ class StopWait:
             count += problems[PartitionProblem.UNDER_REPLICATED]
         return f"{count} partition{'s lack' if count > 1 else ' lacks'} a replica in sync" if count else ""
 
-    async def _somebody_stays(self) -> bool:
-        """Whether there is a connection to a server that is not to stop."""
+    async def _any_peer_stays(self) -> bool:
+        """Whether any connected server will keep running."""
         staying = False
 
         async def ask(broker: str) -> None:
             nonlocal staying
             stays = True
-            with trio.move_on_after(ANSWER_SECONDS):
+            with trio.move_on_after(REQUEST_TIMEOUT):
                 try:
                     stays = not await self._cluster.ask_broker(broker, STOPS, b"")
                 except LostError:
                     stays = False
                 except NoAnswerError:
-                    stays = self._cluster.is_linked(broker)  # its version does not know the question
+                    stays = self._cluster.is_linked(broker)  # its version does not support the request
             staying |= stays
 
         async with trio.open_nursery() as nursery:

@@ -1,12 +1,12 @@
-"""Moves leaderships away from this server while its disk stores no messages and those of others do.
+"""Moves leaderships away from this server while its disk cannot store messages and other servers' disks can.
 
-The disk may be full, have no room for more files, be read-only, or fail. A regular trial finds that out, also
-when no messages arrive. A server without others does not need it. This server then transfers its partitions
-to replicas in sync whose servers report no such problem. If there are none, it keeps leading, so leaderships
-do not move in circles when all disks are full.
+The disk may be full, out of inodes, read-only, or failing. A periodic trial write detects this even when no
+messages arrive; a single server skips it. This server then transfers its partitions to in-sync replicas whose
+servers report no such problem. If there are none, it keeps leading, so leaderships do not move in circles
+when all disks are full.
 
-Until its disk works again, the heartbeats of this server say that it wants no leaderships. The controller
-then gives it none. Afterwards it moves the preferred ones back (`core/metadata/controller_decisions.py`).
+Until the disk works again, this server's heartbeats decline leaderships, and the controller assigns it none.
+Afterwards the controller restores the preferred leaders (`core/metadata/controller_decisions.py`).
 
 Tests: tests/system/clustering/test_storage_failover.py.
 """
@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 
 import trio
 
-from liftbridge.broker.cluster.sessions import Move, Sessions
+from liftbridge.broker.cluster.sessions import BrokerSessions, Move
 from liftbridge.broker.datadir.free_space import lack_of_room
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.forwarding import NoAnswerError
@@ -28,25 +29,25 @@ from liftbridge.core.metadata.replica_operations import ChangeLeaders
 from liftbridge.protocol.metadata_errors import MetadataError
 
 STORAGE = "storage.problem"
-LOOK_SECONDS = 2.0
-ANSWER_SECONDS = 2.0
-LEADERS_AT_ONCE = 256
+PROBE_INTERVAL = 2.0
+REQUEST_TIMEOUT = 2.0
+MAX_LEADER_CHANGES = 256
 
 logger = logging.getLogger("liftbridge.disk")
 
 
 class StorageFailover:
-    """Tries the disk of this server while `run` runs.
+    """Probes this server's disk and hands over its partitions if writes fail. Call `run`.
 
     Arguments:
         path, min_free: the data directory, and the free bytes that it needs; None for the default.
-        move: has the current leaders transfer partitions.
+        move: asks the current leaders to hand over partitions.
     """
 
     def __init__(
         self,
         controller: Controller,
-        sessions: Sessions,
+        sessions: BrokerSessions,
         path: Path,
         min_free: int | None,
         ask: Callable[[str, str, bytes], Awaitable[bytes]],
@@ -61,13 +62,13 @@ class StorageFailover:
         self._problem = ""
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer a server that wants to know why the disk of this one stores no messages."""
+        """Respond to another server with this server's disk problem; empty if there is none."""
         return self._problem.encode()
 
     async def run(self) -> None:
-        """Try the disk until cancelled."""
+        """Probe the disk until cancelled."""
         while True:
-            await trio.sleep(LOOK_SECONDS)
+            await trio.sleep(PROBE_INTERVAL)
             if not self._others():
                 self._sessions.declines = False
                 continue
@@ -75,32 +76,29 @@ class StorageFailover:
             self._problem = await trio.to_thread.run_sync(
                 lack_of_room, self._path, self._min_free, bool(before)
             )
-            if not (before and self._problem):  # one that ends soon is not worth a change of leaders
+            if not (before and self._problem):  # a brief problem is not worth a change of leaders
                 self._sessions.declines = False
                 continue
             fit = await self._others_that_store()
             self._sessions.declines = bool(fit)
             state = self._controller.state
             changes = successors(state, self._controller.broker, fit.__contains__, paused=False)
-            changes = changes[:LEADERS_AT_ONCE]
+            changes = changes[:MAX_LEADER_CHANGES]
             if changes:
-                logger.warning("others are to lead %d partitions: %s", len(changes), self._problem)
+                logger.warning("handing over %d partitions to other servers: %s", len(changes), self._problem)
                 try:
                     await self._move(ChangeLeaders(tuple(changes)))
                 except MetadataError as error:
-                    logger.warning("the partitions stay here: %s", error.text)
+                    logger.warning("the partitions could not be handed over: %s", error.text)
 
     async def _others_that_store(self) -> Collection[str]:
-        """Return the servers whose disks store messages. Those of released versions do not say so."""
+        """Return the servers that report a working disk. Released versions do not respond."""
         found: set[str] = set()
 
         async def ask(broker: str) -> None:
-            with trio.move_on_after(ANSWER_SECONDS):
-                try:
-                    if not await self._ask(broker, STORAGE, b""):
-                        found.add(broker)
-                except NoAnswerError:
-                    pass
+            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):
+                if not await self._ask(broker, STORAGE, b""):
+                    found.add(broker)
 
         async with trio.open_nursery() as nursery:
             for broker in self._others():
@@ -108,6 +106,6 @@ class StorageFailover:
         return found
 
     def _others(self) -> list[str]:
-        """The other servers that may lead partitions."""
+        """Return the other servers that may lead partitions."""
         brokers = self._controller.state.brokers.values()
         return [each.id for each in brokers if each.serves and each.id != self._controller.broker]

@@ -1,9 +1,9 @@
 """Finishes an upgrade, or holds it so that a rollback stays possible.
 
 An upgrade is open while this release supports a higher feature level than the one in effect. Finishing it has
-two steps. First each running server stores the new format version, which keeps the previous release out of
-its data directory. Then `FinishUpgrade` puts the level into effect. In the other order, a follower could
-receive data in a new format before it has heard of the level. If the second step fails, the servers retry it.
+two steps. First each running server is sealed: it stores the new format version, which keeps the previous
+release out of its data directory. Then `FinishUpgrade` puts the level into effect. In the other order, a
+follower could receive data in a new format before it knows the level. The servers retry a failed second step.
 
 The metadata cannot record a hold, because the previous release has to replay the journal after a rollback. So
 each server keeps the hold in its file `upgrade`, together with the time at which it saw that all servers were
@@ -53,7 +53,7 @@ logger = logging.getLogger("liftbridge.cluster")
 
 
 @dataclass(frozen=True)
-class _Progress:
+class _UpgradeProgress:
     """The content of the file `upgrade`.
 
     Attributes:
@@ -68,7 +68,7 @@ class _Progress:
 
 
 class UpgradeManager:
-    """This server's part in an upgrade. Create it before any log is opened, and call `run`.
+    """Tracks, holds and finishes a cluster upgrade. Create it before any log is opened, and call `run`.
 
     Arguments:
         ask: sends a request to a broker, which may be this one.
@@ -88,7 +88,7 @@ class UpgradeManager:
         self._data_dir, self._ask, self._delay = data.path, ask, delay
         self._format = data.format_version
         self._attempted_format = -1
-        self._progress = _Progress() if self._finished else _read_progress(data.path / UPGRADE_FILE)
+        self._progress = _UpgradeProgress() if self._finished else _read_progress(data.path / UPGRADE_FILE)
         self._grace_end = trio.current_time() + min(delay, STARTUP_GRACE_SECONDS)
         self._lock = trio.Lock()
         self._follow_level()
@@ -109,7 +109,7 @@ class UpgradeManager:
     # -- requests of operators
 
     async def status(self) -> cluster_pb2.UpgradeStatus:
-        """Describe the upgrade, as far as the servers answer."""
+        """Return the status of the upgrade, based on the servers that respond."""
         state = self._state
         reports = [] if self._finished else list((await self._reports()).values())
         status = cluster_pb2.UpgradeStatus(finished=self._finished, feature_level=state.feature_level)
@@ -165,7 +165,7 @@ class UpgradeManager:
         return obstacle and f"the upgrade is not finished, and {obstacle}; see `liftbridge cluster status`"
 
     async def _prepare(self, level: int, feature: str) -> None:
-        """Seal the servers because a user has asked for a feature, unless the upgrade may be held."""
+        """Store the new format version on all servers for a requested feature, unless a hold may exist."""
         reports = await self._reports()
         if obstacle := self._obstacle(reports):
             raise _refusal(
@@ -207,7 +207,7 @@ class UpgradeManager:
             return
         held = any(report.held for report in (await self._reports()).values())
         async with self._lock:
-            await self._store_progress(_Progress(held or self._progress.held, index, time.time()))
+            await self._store_progress(_UpgradeProgress(held or self._progress.held, index, time.time()))
         logger.info(
             "all servers run liftbridge %s, and a rollback is possible until the upgrade is finished; "
             "`liftbridge cluster status` shows when that happens",
@@ -243,7 +243,7 @@ class UpgradeManager:
         return dict(sorted(reports.items()))
 
     async def _seal(self, brokers: Iterable[str], request: UpgradeRequest) -> None:
-        """Have servers store the new format version."""
+        """Ask the servers to store the new format version, which rules out a rollback."""
         for broker in brokers:
             if (await self._request(broker, request)).format_version < request.seal:
                 raise _refusal("the upgrade was not finished, because an operator has just held it")
@@ -295,7 +295,7 @@ class UpgradeManager:
             raise _refusal(f"the format version cannot be stored in {self._data_dir}: {error}") from error
         self._format = version
 
-    async def _store_progress(self, progress: _Progress) -> None:
+    async def _store_progress(self, progress: _UpgradeProgress) -> None:
         path = self._data_dir / UPGRADE_FILE
         try:
             await trio.to_thread.run_sync(replace_file, path, json.dumps(asdict(progress)).encode())
@@ -304,15 +304,15 @@ class UpgradeManager:
         self._progress = progress
 
 
-def _read_progress(path: Path) -> _Progress:
+def _read_progress(path: Path) -> _UpgradeProgress:
     try:
         stored = json.loads(path.read_bytes())
-        return _Progress(bool(stored["held"]), int(stored["index"]), float(stored["since"]))
+        return _UpgradeProgress(bool(stored["held"]), int(stored["index"]), float(stored["since"]))
     except FileNotFoundError:
-        return _Progress()
+        return _UpgradeProgress()
     except (OSError, ValueError, KeyError, TypeError) as error:
         logger.warning("%s cannot be read, so the upgrade is held in case it was: %s", path, error)
-        return _Progress(held=True)
+        return _UpgradeProgress(held=True)
 
 
 def _any_sealed(reports: Iterable[UpgradeReport]) -> bool:

@@ -1,11 +1,13 @@
 """The configuration of a server.
 
-- `keys.py` declares every key, with its type and default.
-- `values.py` parses the types of values.
+- `keys.py` declares every key, with its type, default and description.
+- `loading.py` combines the sources into a checked `Config`. `reference.py` lists the keys for the manual.
+- `values.py` parses values, after `written_values.py` has normalized them.
 - `sources.py` reads the YAML file, the environment and the command line.
-- `image_defaults.py` adds the defaults of a container image.
+- `secret_files.py` reads secrets from files, and `image_defaults.py` adds the defaults of a container image.
 - `partition_settings.py` merges the settings of a stream with those of the server.
-- `tls.py` loads certificates, and `certificates.py` watches their dates.
+- `mirror_sources.py` reads the file that lists the clusters to mirror from.
+- `tls.py` loads certificates, and `certificates.py` watches their expiry dates.
 """
 
 from __future__ import annotations
@@ -20,9 +22,8 @@ from liftbridge.broker.config.keys import (
     NatsConfig,
     TlsConfig,
     all_keys,
-    load,
-    namespace_of,
 )
+from liftbridge.broker.config.loading import load, namespace_of
 from liftbridge.broker.config.values import ConfigError
 
 __all__ = [

@@ -1,7 +1,7 @@
-"""The validity of the certificates that this server uses: for metrics, warnings and reloads.
+"""Tracks the validity of the certificates that this server uses, for metrics, warnings and reloads.
 
-The files are read when the server reads them for TLS, at its start and at reloads. So the dates are those of
-the certificates in use, whatever is in the files meanwhile.
+The files are read whenever the server loads them for TLS: at startup and on reloads. The dates are therefore
+those of the certificates in use, even if the files have changed since.
 
 Tests: tests/system/server/test_server_tls.py.
 """
@@ -22,8 +22,8 @@ from liftbridge.broker.config.values import ConfigError
 from liftbridge.util.pem_files import read_certificates
 
 WARN_BEFORE = timedelta(days=30)
-LOOK_SECONDS = 3600.0
-WARN_AGAIN = timedelta(days=1)
+EXPIRY_CHECK_INTERVAL = 3600.0
+WARNING_INTERVAL = timedelta(days=1)
 
 logger = logging.getLogger("liftbridge")
 
@@ -39,7 +39,7 @@ class Certificate:
     ends: datetime
 
     def fault(self, now: datetime) -> str:
-        """Return why nobody accepts the certificate. Empty if it is valid."""
+        """Return why the certificate is not valid at the time `now`, or "" if it is valid."""
         if now > self.ends:
             return f"{self.key} {self.path} expired on {_shown(self.ends)}"
         if now < self.begins:
@@ -57,8 +57,8 @@ def _shown(time: datetime) -> str:
 def read_certificate(key: str, path: Path, *, authorities: bool = False) -> Certificate | None:
     """Return the certificate in a PEM file, or None if it cannot be read here. This blocks.
 
-    In a file with a chain it is that of the server. Of several authorities it is the one that is valid
-    longest, because a file has the old and the new one while they are changed.
+    For a chain, this is the server's certificate. For a file of `authorities`, it is the one that expires
+    last, because such a file contains both the old and the new CA during a rotation.
     """
     try:
         found = x509.load_pem_x509_certificates(read_certificates(path))
@@ -67,7 +67,7 @@ def read_certificate(key: str, path: Path, *, authorities: bool = False) -> Cert
             key, path, chosen.serial_number, chosen.not_valid_before_utc, chosen.not_valid_after_utc
         )
     except (OSError, ValueError) as error:
-        logger.warning("it is not known when %s %s expires: %s", key, path, error)
+        logger.warning("cannot read the expiry date of %s %s: %s", key, path, error)
         return None
 
 
@@ -76,7 +76,7 @@ class Certificates:
 
     Attributes:
         found: the certificates by the configuration key of their file.
-        refusal: why the changed files are not in use. Empty if there is no such reason.
+        refusal: why the last reload rejected the changed files; empty if it did not.
     """
 
     def __init__(self, tls: TlsConfig, clustering: ClusteringConfig, nats: NatsConfig) -> None:
@@ -90,7 +90,7 @@ class Certificates:
             }
         self.refusal = ""
         self.found: dict[str, Certificate] = {}
-        self._warned: dict[Certificate, datetime] = {}  # when the log was last warned
+        self._warned: dict[Certificate, datetime] = {}  # when each was last warned about
 
     def read(self) -> None:
         """Read all files. This blocks."""
@@ -99,7 +99,7 @@ class Certificates:
     def read_again(self) -> Mapping[str, Certificate]:
         """Return the certificates in the files that are reloaded. This blocks.
 
-        Raises ConfigError if one of them is not valid, and the one in use is.
+        Raises ConfigError rather than replace a valid certificate with an invalid one.
         """
         new = _read(self._own)
         now = datetime.now(timezone.utc)
@@ -110,7 +110,7 @@ class Certificates:
         return new
 
     def use(self, new: Mapping[str, Certificate]) -> None:
-        """Note that these certificates are in use."""
+        """Record that the reloaded certificates are now in use."""
         self.refusal = ""
         self.found = {key: each for key, each in self.found.items() if key in self._nats} | dict(new)
 
@@ -118,7 +118,7 @@ class Certificates:
         """Warn before certificates expire, until cancelled."""
         while True:
             self._warn(datetime.now(timezone.utc))
-            await trio.sleep(LOOK_SECONDS)
+            await trio.sleep(EXPIRY_CHECK_INTERVAL)
             # New connections to NATS use changed files without a reload.
             new = await trio.to_thread.run_sync(_read, self._nats)
             self.found = {**self.found, **new}
@@ -127,7 +127,7 @@ class Certificates:
         self._warned = {each: when for each, when in self._warned.items() if each in self.found.values()}
         for key, certificate in self.found.items():
             last_warned = self._warned.get(certificate)
-            warned = last_warned is not None and now < last_warned + WARN_AGAIN
+            warned = last_warned is not None and now < last_warned + WARNING_INTERVAL
             if certificate.ends > now + WARN_BEFORE or warned:
                 continue
             self._warned[certificate] = now

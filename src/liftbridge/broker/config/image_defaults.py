@@ -1,10 +1,10 @@
 """Applies the defaults of a container image, which every other source overrides.
 
 An image can pass settings only in environment variables, and those override the configuration file. It
-therefore uses variables of their own: `LIFTBRIDGE_DEFAULT_DATA_DIR` and `LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
+therefore uses separate variables: `LIFTBRIDGE_DEFAULT_DATA_DIR` and `LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
 
-Invariant: data in the image's directory is never left behind without a warning. Images before 0.4.0 stored it
-there whatever the file said, so a server that would otherwise start empty continues to use it.
+Invariant: data in the image's directory is never abandoned without a warning. Images before 0.4.0 stored it
+there regardless of the configuration file, so a server that would otherwise start empty continues to use it.
 
 Tests: tests/system/deploy/test_deploy_container.py.
 """
@@ -28,7 +28,7 @@ def apply_image_defaults(
 
     Args:
         settings: the settings of all other sources.
-        from_file: those of the configuration file alone.
+        from_file: the settings of the configuration file alone.
     """
     found, _ = sources.from_environment(environ, [f"default.{key}" for key in KEYS])
     defaults = {key.removeprefix("default."): setting for key, setting in found.items()}

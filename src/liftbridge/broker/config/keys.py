@@ -1,15 +1,13 @@
-"""Declares every configuration key of the server: its type, its default, and the combinations that are
-refused.
+"""Declares every configuration key of the server, with its type, default and description.
 
 Each key is declared once, by the dataclass field that holds its value: `ClusteringConfig.server_id` is
-`clustering.server.id`. What `liftbridge/stream_settings.py` says of a stream setting also holds for the key
-with its default. Parsing, the check for unknown keys and the test of the documentation all use these
-declarations. The keys of the original Liftbridge keep their names and meanings, so its configuration files
-load unchanged.
+`clustering.server.id`. The docstring below a field is the key's entry in the configuration reference
+(`reference.py`). A key that is the default of a stream setting takes its type and limits from
+`protocol/stream_settings.py`. The keys of the original Liftbridge keep their names and meanings, so its
+configuration files load unchanged; † marks keys that the original does not have.
 
 Invariants:
-- A `Config` is frozen and has passed every check. Later code does not check its values again.
-- A setting that this server cannot honour is refused, never ignored.
+- A `Config` is frozen and has passed the checks in `loading.py`. Later code does not check its values again.
 - Durations are nanoseconds.
 """
 
@@ -17,20 +15,16 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields, is_dataclass, replace
+from collections.abc import Iterator
+from dataclasses import Field, dataclass, field, fields, is_dataclass
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from liftbridge.broker.config import sources, values
-from liftbridge.broker.config.image_defaults import apply_image_defaults
-from liftbridge.broker.config.secret_files import with_secrets
-from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ConfigError, Kind, ListenAddress, Setting
-from liftbridge.broker.config.written_values import SECRETS, separate_ports
+from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ListenAddress, ValueType
 from liftbridge.broker.timeouts import MAX_SESSION_SECONDS, MIN_SESSION_SECONDS
-from liftbridge.log.encryption_keys import OLD_KEYS_SETTING, VARIABLE, Keyring, MasterKeyError
-from liftbridge.log.options import MAX_SEGMENT_BYTES, MIN_COMPACT_MEMORY_BYTES
-from liftbridge.protocol.credentials import is_loopback
+from liftbridge.log.encryption_keys import VARIABLE, Keyring
+from liftbridge.log.options import MIN_COMPACT_MEMORY_BYTES
 from liftbridge.protocol.stream_settings import SETTINGS
 from liftbridge.util.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
 
@@ -39,21 +33,22 @@ DEFAULT_DATA_ROOT = Path("/tmp/liftbridge")  # noqa: S108  # the original's plac
 DEFAULT_PORT = 9292
 # The shortest timeout that may be written without a unit.
 TIMEOUT = 100 * MILLISECOND
-# Programs that this server starts do not get these variables. NATS has its own secrets anyway.
+# Environment variables with secrets, which are withheld from child processes such as the embedded NATS
+# server.
 SECRET_VARIABLES = (VARIABLE, *sources.variables("clustering.secret"))
 
 T = TypeVar("T")
 
 
-def _option(kind: Kind[T], default: T, *, show: bool = True) -> T:
+def _option(kind: ValueType[T], default: T, *, show: bool = True) -> T:
     """Declare the field that holds the value of a key. `show=False` hides the value in the repr."""
     declared: T = field(default=default, repr=show, metadata={"kind": kind})
     return declared
 
 
 def _default(name: str, default: T, *, minimum: int = 0) -> T:
-    """Declare the field that has the server's default of a stream setting."""
-    kind: Kind[T] = values.stream_setting(SETTINGS[name], minimum)
+    """Declare the field that holds the server's default for a stream setting."""
+    kind: ValueType[T] = values.stream_setting(SETTINGS[name], minimum)
     return _option(kind, default)
 
 
@@ -62,42 +57,87 @@ class StreamsConfig:
     """`streams.*`: defaults for all streams. A stream can override most of them when it is created."""
 
     retention_max_bytes: int = _default("retention_max_bytes", 0)
+    """Delete a partition's oldest messages beyond this size. Segments roll at a quarter of it, but not below
+    1 MiB. 0 or -1 means no limit."""
     retention_max_messages: int = _default("retention_max_messages", 0)
+    """Delete a partition's oldest messages beyond this number. 0 or -1 means no limit."""
     retention_max_age: int = _default("retention_max_age", 168 * HOUR)
+    """Delete segments last written longer ago than this, not counting time when the machine was off. 0 or -1
+    means no limit."""
     cleaner_interval: int = _default("cleaner_interval", 5 * MINUTE)
+    """How often retention is checked. Size and message limits are also checked when a segment is full. A
+    stream that overrides the retention time but not this interval is checked at least twice in that time."""
     cleaner_workers: int = _option(values.integer(1, 256), 2)
+    """† The number of threads that check partitions. As many again compact them."""
     cleaner_max_rate: int = _option(values.size(note="; 0 means no limit"), 32 << 20)
+    """† Bytes per second that compaction and erasure may read and write in total. 0 means no limit."""
     scrub_interval: int = _option(values.duration(SECOND), 168 * HOUR)
+    """† How often stored messages are read and checked for damage. 0 means never."""
     scrub_rate: int = _option(values.size(note="; 0 means no limit"), 8 << 20)
+    """† Bytes per second that scrubbing may read in total. 0 means no limit."""
     disk_min_free: int | None = _option(
-        cast("Kind[int | None]", values.size(note="; 0 means no floor")), None
+        cast("ValueType[int | None]", values.size(note="; 0 means no floor")), None
     )
+    """† Refuse messages when the disk of `data.dir` has fewer free bytes. 0 means never. The default is 1 GiB
+    or 5% of the disk, whichever is less."""
     max_partitions: int = _option(values.integer(1), 100_000)
+    """† The maximum number of partitions on this server. An idle one needs about 10 KiB of memory."""
     replication_factor_cap: int = _option(values.integer(0, INT32_MAX, "; 0 means no cap"), 0)
+    """† For tests and development: a new stream that requests more replicas gets this many instead of an
+    error. 0 means no cap."""
     read_cache_max_bytes: int = _option(values.size(), 64 << 20)
+    """† Memory for the cache through which a partition's subscribers share reads. 0 disables it."""
     segment_max_bytes: int = _default("segment_max_bytes", 268_435_456)
+    """Start a new segment at this size, which is capped at 2147483647. 0 means 1 GiB."""
     segment_max_age: int = _default("segment_max_age", 168 * HOUR)
+    """Start a new segment at this age, at least 1s. Unset or 0 means `streams.retention.max.age`. A stream
+    with a shorter retention time of its own uses that time."""
     segment_preallocate_bytes: int = _option(values.size(0, INT32_MAX), 0)
+    """† The maximum bytes to preallocate ahead of a segment's data, in doubling steps. 0 preallocates only
+    for small synced writes."""
     compact_enabled: bool = _default("compact_enabled", False)
+    """Keep only the newest message of each key."""
     compact_max_goroutines: int = _default("compact_max_goroutines", 10)
+    """Partitions compacted concurrently, at most `streams.cleaner.workers`. A stream's override limits its
+    own partitions."""
     compact_min_dirty_percent: int = _option(values.integer(0, 100), 50)
+    """† Compact a partition when this percentage of it is new since the last compaction."""
     compact_min_lag: int = _option(values.duration(MINUTE), 0)
+    """† Keep messages younger than this, even if a newer one has the same key."""
     compact_max_lag: int = _option(values.duration(MINUTE), 0)
+    """† Compact a partition when an uncompacted message is older than this. 0 means no limit."""
     compact_tombstones: bool = _default("compact_tombstones", False)
+    """† Treat a message with a key and an empty value as a tombstone, which compaction removes after
+    `streams.compact.tombstone.retention`. Setting that key changes the default to `true`."""
     compact_tombstone_retention: int = _option(values.duration(MINUTE), 24 * HOUR)
+    """† How long tombstones are kept, so that subscribers see them."""
     compact_memory_bytes: int = _option(values.size(MIN_COMPACT_MEMORY_BYTES), 128 << 20)
+    """† Memory for a partition's keys during compaction, 32 bytes each. More keys take more passes."""
     auto_pause_time: int = _default("auto_pause_time", 0)
+    """Pause a partition that has received no message for this long. 0 means never."""
     auto_pause_disable_if_subscribers: bool = _default("auto_pause_disable_if_subscribers", False)
+    """Do not pause an idle partition while it has subscribers."""
     dedup_window: int = _default("dedup_window", 2 * MINUTE)
+    """† How long new streams recognize a duplicate message. 0 disables deduplication."""
     dedup_max_bytes: int = _option(values.size(1 << 20), 256 << 20)
+    """† Memory for a partition's message ids, 36 bytes each. Beyond it, the oldest are evicted."""
     nats_acks: bool = _default("nats_acks", False)
+    """† Send JetStream-style acks to NATS publishers that set a reply subject, except from streams on `>` or
+    `*.…`."""
     concurrency_control: bool = _default("optimistic_concurrency_control", False)
+    """Check the expected offset of each message before storing it."""
     encryption: bool = _default("encryption", False)
+    """Encrypt messages on disk. Needs a master key."""
     encryption_old_keys_file: Path | None = _option(values.file_path(), None)
+    """† A file of at most 64 KiB with previous master keys, one per line."""
     compression: str = _default("compression", "none")
+    """† Compression of messages on disk: `none`, `lz4` (fast) or `zstd` (small)."""
     sync_policy: str = _default("sync_policy", "always")
+    """† When messages are synced to disk: `always` (before the ack), `interval` or `never`."""
     sync_interval: int = _option(values.duration(MILLISECOND, minimum=1), 50 * MILLISECOND)
+    """† With the sync policy `interval`, the longest time between syncs while there is new data."""
     sync_bytes: int = _option(values.size(1), 8_388_608)
+    """† With the sync policy `interval`, the number of unsynced bytes that triggers an early sync."""
 
 
 @dataclass(frozen=True)
@@ -105,32 +145,62 @@ class ClusteringConfig:
     """`clustering.*`: the identity of this server, and its cluster."""
 
     server_id: str | None = _option(values.name(), None)
-    namespace: str = _option(cast("Kind[str]", values.name(DEFAULT_NAMESPACE)), DEFAULT_NAMESPACE)
+    """This server's id, unique in its namespace: at most 128 characters, without spaces, dots, slashes, `*`
+    or `>`. An id stored in the data directory takes precedence."""
+    namespace: str = _option(cast("ValueType[str]", values.name(DEFAULT_NAMESPACE)), DEFAULT_NAMESPACE)
+    """Separates clusters that share a NATS system. Allows the same characters as a server id."""
     host: str | None = _option(values.host_name(), None)
+    """† A host that only the other servers connect to. They try it first."""
     port: int = _option(values.integer(0, 65535), 0)
+    """† The port for the other servers, behind a port mapping. 0 means the listening port."""
     secret: str | None = _option(values.secret(16), None, show=False)
+    """The secret with which the servers of a cluster authenticate each other, at least 16 characters."""
     secret_file: Path | None = _option(values.file_path(), None)
+    """† A file that contains `clustering.secret`."""
     tls_ca: Path | None = _option(values.file_path(), None)
+    """The CA of the other servers' certificates. Defaults to `tls.client.auth.ca`, then the system's CAs."""
     rejoin: str | None = _option(values.text(), None)
+    """† Change this value to let a removed server rejoin its cluster with its old data."""
     stop_wait: int = _option(values.duration(TIMEOUT), 0)
+    """† The longest time that a server delays its shutdown until all replicas are in sync."""
     session_timeout: int = _option(
         values.duration_between(MIN_SESSION_SECONDS, MAX_SESSION_SECONDS), MIN_SESSION_SECONDS * SECOND
     )
+    """† The time without a heartbeat after which a server counts as dead. Up to `60s`, for slow networks."""
     leader_rebalance_enabled: bool = _option(values.boolean(), True)
+    """† Move leaderships back to their preferred servers automatically, not only on `cluster elect`. The
+    controller's value applies."""
     upgrade_finish_delay: int = _option(values.duration(TIMEOUT), 24 * 60 * MINUTE)
+    """† How long after the last server was upgraded the upgrade finishes automatically."""
     raft_snapshot_retain: int = _option(values.integer(), 2)
+    """No effect: the server keeps two snapshots, in case one is damaged."""
     raft_snapshot_threshold: int = _option(values.integer(), 8192)
+    """The maximum number of metadata operations between snapshots; fewer if replaying them takes over half a
+    second. 0 means the default."""
     raft_cache_size: int = _option(values.integer(), 512)
+    """Metadata operations kept in memory after a snapshot. A server further behind gets the snapshot."""
     raft_bootstrap_seed: bool = _option(values.boolean(), False)
+    """Bootstrap a cluster if the data directory has no state."""
     raft_bootstrap_peers: tuple[str, ...] = _option(values.list_of_names(), ())
+    """Bootstrap a cluster together with these servers if the data directory has no state."""
     raft_max_quorum_size: int = _option(values.integer(), 0)
+    """The maximum number of Raft voters. An even number counts as one less, and 0 means no limit."""
     replica_max_lag_time: int = _option(values.duration(TIMEOUT), 15 * SECOND)
+    """A follower that lags for this long is removed from the ISR."""
     replica_max_leader_timeout: int = _option(values.duration(TIMEOUT), 15 * SECOND)
+    """The time after which followers report a stalled leader. 0 means never."""
     replica_max_idle_wait: int = _option(values.duration(TIMEOUT), 10 * SECOND)
+    """The longest time between fetches of a caught-up follower: at least half a second, at most two thirds of
+    `clustering.replica.max.lag.time`."""
     replica_fetch_timeout: int = _option(values.duration(TIMEOUT), 3 * SECOND)
+    """The time without a response after which a follower retries its fetch. 0 means never."""
     replica_fill_max_rate: int = _option(values.size(note="; 0 means no limit"), 256 << 20)
+    """† Bytes per second that a server sends to out-of-sync replicas in total. It must exceed the publish
+    rate. 0 means no limit."""
     min_insync_replicas: int = _default("min_isr", 1, minimum=1)
+    """The minimum number of in-sync replicas needed to commit messages (`minIsr` of a stream)."""
     replication_max_bytes: int = _option(values.size(1, INT32_MAX), 1_048_576)
+    """The maximum size of a message with its envelope. Keep it at or below `max_payload` of NATS."""
 
 
 @dataclass(frozen=True)
@@ -138,16 +208,28 @@ class TlsConfig:
     """`tls.*`: TLS for clients of the gRPC API. It is on when `key` and `cert` are set."""
 
     key: Path | None = _option(values.file_path(), None)
+    """The private key, in PEM format without a passphrase."""
     cert: Path | None = _option(values.file_path(), None)
+    """The certificate, in PEM format. With `tls.key` it enables TLS 1.2 or newer; one alone is an error."""
     client_auth_enabled: bool = _option(values.boolean(), False)
+    """Require a client certificate, or with `tls.client.authz.tokens` a certificate or a token."""
     client_auth_ca: Path | None = _option(values.file_path(), None)
+    """The CA of client certificates. Defaults to the system's CAs."""
     client_authz_enabled: bool = _option(values.boolean(), False)
+    """Authorize clients. Needs a model, a policy, and `tls.client.auth.enabled` or
+    `tls.client.authz.tokens`."""
     client_authz_model: Path | None = _option(values.file_path(), None)
+    """The Casbin model file."""
     client_authz_policy: Path | None = _option(values.file_path(), None)
+    """The Casbin policy file."""
     client_authz_tokens: Path | None = _option(values.file_path(), None)
+    """† The file with the tokens of clients that have no certificate."""
     client_authz_groups_enabled: bool = _option(values.boolean(), False)
+    """† Also authorize the calls of consumer groups."""
     client_authz_audit_allowed: str = _option(values.choice("debug", "info", any_case=True), "debug")
+    """† The log level for allowed calls: `debug` or `info`."""
     client_authz_audit_max_rate: int = _option(values.integer(1, INT32_MAX), 100)
+    """† The maximum number of denied calls logged per second. The rest are counted."""
 
     @property
     def enabled(self) -> bool:
@@ -160,18 +242,32 @@ class NatsConfig:
     """`nats.*`: the NATS servers, the credentials for them, and the embedded NATS server."""
 
     servers: tuple[str, ...] = _option(values.nats_urls(), ("nats://127.0.0.1:4222",), show=False)
+    """The NATS servers to connect to, as `nats://` or `tls://` URLs."""
     user: str | None = _option(values.text(), None)
+    """The NATS user, which may also be given in a URL."""
     password: str | None = _option(values.secret(), None, show=False)
+    """The password of `nats.user`."""
     password_file: Path | None = _option(values.file_path(), None)
+    """† A file that contains `nats.password`."""
     token: str | None = _option(values.secret(), None, show=False)
+    """† A token to authenticate with instead of a user."""
     token_file: Path | None = _option(values.file_path(), None)
+    """† A file that contains `nats.token`."""
     credentials: Path | None = _option(values.file_path(), None)
+    """† A credentials file (JWT and seed) to authenticate with instead of a user."""
     tls_cert: Path | None = _option(values.file_path(), None)
+    """The client certificate for NATS. Needs `nats.tls.key`."""
     tls_key: Path | None = _option(values.file_path(), None)
+    """The private key of `nats.tls.cert`."""
     tls_ca: Path | None = _option(values.file_path(), None)
+    """The CA of the NATS servers' certificates. Setting it enables TLS."""
     tls_handshake_first: bool = _option(values.boolean(), False)
+    """† Start TLS before the NATS greeting, for servers configured with `handshake_first`."""
     embedded: bool = _option(values.boolean(), False)
+    """Run a NATS server as a child process."""
     embedded_config: Path | None = _option(values.file_path(), None)
+    """The embedded NATS server's configuration file, which replaces this server's defaults for it. Implies
+    `nats.embedded` unless that is `false`."""
 
 
 @dataclass(frozen=True)
@@ -179,7 +275,9 @@ class BatchConfig:
     """`batch.*`: how many messages one append may hold, and how long it waits for more."""
 
     max_messages: int = _option(values.integer(1), 1024)
+    """The maximum number of messages in one append to a log."""
     max_time: int = _option(values.duration(100 * MICROSECOND), 0)
+    """How long an append waits for more messages. 0 takes only those that have arrived."""
 
 
 @dataclass(frozen=True)
@@ -187,10 +285,16 @@ class LoggingConfig:
     """`logging.*`: what the server logs to standard error."""
 
     level: str = _option(values.choice("debug", "info", "warn", "error", any_case=True), "info")
+    """`debug`, `info`, `warn` or `error`."""
     format: str = _option(values.choice("text", "json", any_case=True), "text")
+    """† `text`, or `json`: one object per line with `time`, `level`, `logger`, `message` and, if there is
+    one, `exception`."""
     recovery: bool = _option(values.boolean(), False)
+    """Log the replay of state at startup."""
     raft: bool = _option(values.boolean(), False)
+    """Log the Raft consensus between the servers."""
     nats: bool = _option(values.boolean(), False)
+    """Log all output of the embedded NATS server, not only warnings and errors."""
 
 
 @dataclass(frozen=True)
@@ -198,8 +302,11 @@ class ActivityConfig:
     """`activity.stream.*`: the stream of cluster events."""
 
     stream_enabled: bool = _option(values.boolean(), False)
+    """Publish cluster events to the stream `__activity`. `liftbridge dev` enables this."""
     stream_publish_timeout: int = _option(values.duration(TIMEOUT), 5 * SECOND)
+    """How long to wait for an event's ack. After a timeout, the event is retried in 1 to 10 seconds."""
     stream_publish_ack_policy: str = _option(values.choice("none", "leader", "all"), "all")
+    """The ack policy for events: `none`, `leader` or `all`."""
 
 
 @dataclass(frozen=True)
@@ -207,9 +314,15 @@ class CursorsConfig:
     """`cursors.stream.*`: the stream that stores client cursors. 0 partitions turn cursors off."""
 
     stream_partitions: int = _option(values.integer(0, INT32_MAX), 1)
+    """The number of partitions of `__cursors`, fixed at its creation. 0 disables cursors. `liftbridge dev`
+    sets 8."""
     stream_replication_factor: int = _option(values.integer(-1, INT32_MAX, "; -1 means three"), -1)
+    """The number of replicas that `__cursors` gets as the cluster grows. -1 means up to three."""
     stream_auto_pause_time: int = _option(values.duration(SECOND), MINUTE)
+    """The idle time after which partitions of `__cursors` are paused. 0 means never."""
     index_max_bytes: int = _option(values.size(), 64 << 20)
+    """Memory for cursors, about 290 bytes each. Further ones go to an SQLite table in `data.dir`, about 60
+    bytes each."""
 
 
 @dataclass(frozen=True)
@@ -217,7 +330,9 @@ class GroupsConfig:
     """`groups.*`: timeouts of consumer groups."""
 
     consumer_timeout: int = _option(values.duration(TIMEOUT, minimum=1), 15 * SECOND)
+    """The time without contact after which a member is removed from its consumer group. Must exceed 0."""
     coordinator_timeout: int = _option(values.duration(TIMEOUT), 15 * SECOND)
+    """The time without a response after which members report their coordinator as failed."""
 
 
 @dataclass(frozen=True)
@@ -225,6 +340,7 @@ class QueuesConfig:
     """`queues.*`: the limit of the state of a work queue in one partition."""
 
     max_open_jobs: int = _option(values.integer(1, 1_000_000), 100_000)
+    """The maximum open jobs of a work queue per partition, up to 1,000,000. Delayed jobs do not count."""
 
 
 @dataclass(frozen=True)
@@ -232,6 +348,7 @@ class MirrorsConfig:
     """`mirrors.*`: the other clusters whose streams may be mirrored."""
 
     sources_file: Path | None = _option(values.file_path(), None)
+    """† The file that lists other clusters and their credentials. Without it, no mirror can be created."""
 
 
 @dataclass(frozen=True)
@@ -239,39 +356,62 @@ class TelemetryConfig:
     """`telemetry.*`: accepted so that existing files load. This server never sends telemetry."""
 
     enabled: bool = _option(values.boolean(), False)
+    """No effect: the server never sends telemetry."""
     interval_seconds: int = _option(values.integer(), 86_400)
+    """No effect: the server never sends telemetry."""
 
 
 @dataclass(frozen=True)
 class LimitsConfig:
-    """`limits.*`: what one connection, one address, or all clients together may use of the gRPC server."""
+    """`limits.*`: resource limits of the gRPC server, per connection, per address and in total."""
 
     connections: int = _option(values.integer(1, INT32_MAX), 10_000)
+    """† The maximum number of open connections."""
     connections_per_address: int = _option(values.integer(1, INT32_MAX), 2_000)
+    """† The maximum number of connections from one IPv4 address or IPv6 /64 network."""
     streams_per_connection: int = _option(values.integer(1, INT32_MAX), 10_000)
+    """† The maximum number of concurrent calls on a connection. Each subscription is one call."""
     request_max_bytes: int = _option(values.size(1, INT32_MAX), 4_194_304)
+    """† The maximum size of a request message."""
     headers_max_bytes: int = _option(values.size(1024, INT32_MAX), 16_384)
+    """† The maximum size of a call's headers, at least 1024."""
     request_timeout: int = _option(values.duration(TIMEOUT, minimum=1), 60 * SECOND)
+    """† The time for a frame, a call's headers or a unary request to arrive completely."""
     inflight_max_bytes: int = _option(values.size(1 << 20), 1 << 30)
+    """† The maximum bytes of requests waiting to be handled, on all connections together."""
     inflight_connection_max_bytes: int = _option(values.size(1 << 20), 64 << 20)
+    """† The maximum bytes of incomplete requests on a connection, beyond its 16 MiB flow-control window."""
     unsent_max_bytes: int = _option(values.size(1 << 20), 256 << 20)
+    """† The maximum bytes of responses that clients have not read yet, on all connections together."""
     idle_timeout: int = _option(values.duration(TIMEOUT), HOUR)
+    """† The time without a call after which a connection is closed. 0 means never."""
     flood_resets: int = _option(values.integer(1, INT32_MAX), 2_000)
+    """† The calls that a connection may reset or have refused per `limits.flood.period`."""
     flood_frames: int = _option(values.integer(1, INT32_MAX), 10_000)
+    """† The frames outside calls (PING, SETTINGS, ...) that a connection may send per
+    `limits.flood.period`."""
     flood_period: int = _option(values.duration(TIMEOUT, minimum=1), 10 * SECOND)
+    """† The period over which `limits.flood.resets` and `limits.flood.frames` are counted."""
     handshake_timeout: int = _option(values.duration(TIMEOUT, minimum=1), 10 * SECOND)
+    """† The time for the TLS handshake and the first bytes of a new connection."""
     keepalive_interval: int = _option(values.duration(TIMEOUT, minimum=1), 30 * SECOND)
+    """† The time without traffic after which the server sends a PING."""
     keepalive_timeout: int = _option(values.duration(TIMEOUT, minimum=1), 20 * SECOND)
+    """† The time that a client has to respond to a keepalive PING."""
 
 
 @dataclass(frozen=True)
 class QuotasConfig:
-    """`quotas.*`: what each client and each stream may use of this server per second. 0 is no limit."""
+    """`quotas.*`: rate limits for each client and each stream, counted separately on each server."""
 
     client_publish_bytes: int = _option(values.limit(values.size()), 0)
+    """† Bytes per second that each client may publish, such as `10MiB`. 0 means no limit."""
     client_publish_messages: int = _option(values.limit(values.integer()), 0)
+    """† Messages per second that each client may publish. 0 means no limit."""
     client_read_bytes: int = _option(values.limit(values.size()), 0)
+    """† Bytes of messages and jobs per second that each client may receive. 0 means no limit."""
     stream_publish_bytes: int = _option(values.limit(values.size()), 0)
+    """† Bytes per second that all clients together may publish to each stream. 0 means no limit."""
 
 
 @dataclass(frozen=True)
@@ -279,8 +419,12 @@ class HttpConfig:
     """`http.*`: the endpoint for metrics and health checks."""
 
     listen: ListenAddress | None = _option(values.listen_address(), None)
+    """† The address that serves `/metrics`, `/healthz` and `/readyz`. Without `http.authz.enabled`, use one
+    that only your monitoring can reach."""
     authz_enabled: bool = _option(values.boolean(), False)
+    """† Require a token for `/metrics` and the reasons in `/readyz`. Needs `tls.client.authz.tokens`."""
     metrics_max_partitions: int = _option(values.integer(), 1000)
+    """† With more partitions than this on the server, only the sums of partition metrics are reported."""
 
 
 @dataclass(frozen=True)
@@ -294,12 +438,23 @@ class Config:
     """
 
     listen: ListenAddress | None = _option(values.listen_address(), None)
+    """The address to listen on. `:9292` and `[::]:9292` mean all interfaces, `0.0.0.0:9292` IPv4 only."""
     host: str | None = _option(values.host_name(), None)
+    """The host that clients connect to. `0.0.0.0` and `::` only select where to listen."""
     port: int = _option(values.integer(0, 65535), DEFAULT_PORT)
+    """The port that clients connect to, and to listen on unless `listen` is set. 0 picks a free port."""
     external_addresses: tuple[tuple[str, tuple[str, int]], ...] = _option(values.server_addresses(), ())
-    data_dir: Path = _option(cast("Kind[Path]", values.file_path()), DEFAULT_DATA_ROOT / DEFAULT_NAMESPACE)
+    """† The addresses of all servers for clients outside their network, as `ID=HOST:PORT`."""
+    data_dir: Path = _option(
+        cast("ValueType[Path]", values.file_path()), DEFAULT_DATA_ROOT / DEFAULT_NAMESPACE
+    )
+    """The data directory, created if missing. The default ends in the namespace. Set it, because many systems
+    empty `/tmp`."""
     metadata_cache_max_age: int = _option(values.duration(SECOND), 2 * MINUTE)
+    """No effect: the list of servers is always current."""
     busy_polling: bool = _option(values.boolean(), True)
+    """† Spin while waiting for a fast publisher's next message, which keeps a core busy. Always off with
+    fewer than two cores, including under a CPU quota."""
     streams: StreamsConfig = field(default_factory=StreamsConfig)
     clustering: ClusteringConfig = field(default_factory=ClusteringConfig)
     tls: TlsConfig = field(default_factory=TlsConfig)
@@ -321,8 +476,7 @@ class Config:
 
     @property
     def bind_address(self) -> tuple[str, int]:
-        """The (host, port) to listen on: `listen` if set, else `host` and `port`, else all interfaces and
-        `port`.
+        """The (host, port) to listen on: `listen` if set, otherwise `host` and `port`.
 
         An IPv6 host has no brackets. An empty host means all interfaces, with IPv4 and IPv6.
         """
@@ -332,12 +486,11 @@ class Config:
 
     @property
     def client_host(self) -> str | None:
-        """`host`, unless it means all interfaces: no client can connect to that."""
+        """`host`, or None if it is a wildcard address, to which clients cannot connect."""
         return None if self.host in EVERYWHERE else self.host
 
     def advertised_address(self, bound_port: int) -> tuple[str, int]:
-        """Return the (host, port) that clients are told to connect to. A configured port of 0 stands for
-        `bound_port`, that of the listening socket."""
+        """Return the (host, port) that is advertised to clients. Port 0 is replaced with `bound_port`."""
         if self.client_host is not None:
             host, port = self.client_host, self.port
         elif self.listen is not None:
@@ -348,223 +501,18 @@ class Config:
 
 
 # The dataclass of each section, by the first word of its keys.
-_SECTIONS: dict[str, Any] = {
+SECTIONS: dict[str, Any] = {
     item.name: item.default_factory for item in fields(Config) if is_dataclass(item.default_factory)
 }
 
 
-def _options(section: str) -> Iterator[tuple[str, str, Kind[Any]]]:
-    """Yield the fields of a section, each with its key and its kind. "" has the keys without a section."""
-    for item in fields(_SECTIONS.get(section, Config)):
+def section_fields(section: str) -> Iterator[tuple[str, Field[Any]]]:
+    """Yield the keys of a section, each with its dataclass field. The section "" has the top-level keys."""
+    for item in fields(SECTIONS.get(section, Config)):
         if "kind" in item.metadata:
-            yield item.name, f"{section}_{item.name}".strip("_").replace("_", "."), item.metadata["kind"]
+            yield f"{section}_{item.name}".strip("_").replace("_", "."), item
 
 
 def all_keys() -> tuple[str, ...]:
     """Return every configuration key in declaration order."""
-    return tuple(key for section in ("", *_SECTIONS) for _, key, _ in _options(section))
-
-
-_KEYS = frozenset(all_keys())
-
-
-def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, str]) -> Config:
-    """Return the configuration. The command line overrides the environment, which overrides the file.
-
-    Args:
-        path: the YAML file, or None. No default location is searched.
-        flags: command-line settings by key, as returned by `liftbridge.cli.flags.parse_flags`.
-
-    Raises:
-        ConfigError: an unreadable file, an unknown key, an invalid value or an unsupported feature.
-    """
-    from_file = sources.from_file(path) if path is not None else {}
-    sources.check_keys(from_file, _KEYS)
-    from_environment, ignored = sources.from_environment(environ, _KEYS)
-    settings = with_secrets(from_file)
-    settings.update(with_secrets(from_environment))
-    settings.update(with_secrets(sources.from_flags(flags)))
-    sources.check_keys(settings, _KEYS)
-    ignored += apply_image_defaults(settings, from_file, environ)
-    given = {key: setting for key, setting in settings.items() if setting.value is not None}
-    two_ports = separate_ports(given)
-    config = _complete(_build(given), given)
-    _check_combinations(config)
-    config = _with_keys(config, environ)
-    empty = [key for key, setting in settings.items() if setting.value is None and key in SECRETS]
-    warnings = [*ignored, *two_ports, *map(_no_secret, empty), *_warnings(config, given, environ)]
-    return replace(config, warnings=tuple(warnings))
-
-
-def _no_secret(key: str) -> str:
-    return f"{key} has no value, so there is none; a text that begins with # needs quotes"
-
-
-def namespace_of(path: str | None, environ: Mapping[str, str]) -> str:
-    """Return `clustering.namespace` as `load` would, without a check of anything else in the file. Raises
-    ConfigError."""
-    key = "clustering.namespace"
-    settings = sources.from_file(path) if path is not None else {}
-    settings.update(sources.from_environment(environ, (key,))[0])
-    given = {key: settings[key]} if key in settings and settings[key].value is not None else {}
-    return ClusteringConfig(**_read("clustering", given)).namespace
-
-
-def _build(given: Mapping[str, Setting]) -> Config:
-    sections = {name: section(**_read(name, given)) for name, section in _SECTIONS.items()}
-    return Config(**_read("", given), **sections)
-
-
-def _read(section: str, given: Mapping[str, Setting]) -> dict[str, Any]:
-    return {name: kind.read(key, given[key]) for name, key, kind in _options(section) if key in given}
-
-
-# Defaults that depend on other values
-
-
-def _complete(config: Config, given: Mapping[str, Setting]) -> Config:
-    """Fill in defaults that depend on other values, and replace each zero that means "default"."""
-    streams, clustering, nats = config.streams, config.clustering, config.nats
-    age = streams.segment_max_age if "streams.segment.max.age" in given else 0
-    age = age or streams.retention_max_age
-    streams = replace(
-        streams,
-        segment_max_age=max(age, SECOND) if age else 0,
-        segment_max_bytes=streams.segment_max_bytes or 1_073_741_824,
-        cleaner_interval=streams.cleaner_interval or 5 * MINUTE,
-        compact_max_goroutines=streams.compact_max_goroutines or 10,
-        # A retention time for tombstones implies that they are enabled.
-        compact_tombstones=(
-            streams.compact_tombstones
-            if "streams.compact.tombstones" in given
-            else "streams.compact.tombstone.retention" in given
-        ),
-    )
-    clustering = replace(clustering, raft_snapshot_threshold=clustering.raft_snapshot_threshold or 8192)
-    if "nats.embedded" not in given:
-        nats = replace(nats, embedded=nats.embedded_config is not None)
-    data_dir = config.data_dir
-    if "data.dir" not in given or data_dir is None:  # an empty text is read as None
-        data_dir = DEFAULT_DATA_ROOT / clustering.namespace
-    return replace(config, streams=streams, clustering=clustering, nats=nats, data_dir=data_dir)
-
-
-# Checks across keys
-
-
-def _check_combinations(config: Config) -> None:
-    tls, nats = config.tls, config.nats
-    _check_pair("tls.key", tls.key, "tls.cert", tls.cert)
-    _check_pair("nats.tls.key", nats.tls_key, "nats.tls.cert", nats.tls_cert)
-    if tls.client_auth_enabled and not tls.enabled:
-        raise ConfigError("tls.client.auth.enabled: true needs TLS; set tls.key and tls.cert too")
-    _check_authorization(tls)
-    tokens = tls.client_authz_enabled and tls.client_authz_tokens is not None
-    if tokens and not tls.enabled and not is_loopback(config.bind_address[0]):
-        raise ConfigError(
-            "tls.client.authz.tokens without TLS would let tokens cross the network in plain text; "
-            "set tls.key and tls.cert, or listen on this machine only (listen: 127.0.0.1:9292)"
-        )
-    _check_http(config)
-    if nats.password is not None and nats.user is None:
-        raise ConfigError("nats.password is set without nats.user; set both, or nats.token for a token")
-    ways = {"nats.user": nats.user, "nats.token": nats.token, "nats.credentials": nats.credentials}
-    used = [key for key, value in ways.items() if value is not None]
-    if len(used) > 1:
-        raise ConfigError(f"{' and '.join(used)} are different ways to log in to NATS; set one of them")
-    if config.cursors.stream_replication_factor == 0:
-        raise ConfigError(
-            "cursors.stream.replication.factor: 0 is not accepted; give -1 (three, when there are as many "
-            "servers) or more"
-        )
-
-
-def _check_authorization(tls: TlsConfig) -> None:
-    if not tls.client_authz_enabled:
-        return
-    if not tls.client_auth_enabled and tls.client_authz_tokens is None:
-        raise ConfigError(
-            "tls.client.authz.enabled: true needs to know clients; set tls.client.auth.enabled: true, or "
-            "tls.client.authz.tokens"
-        )
-    files = {
-        "tls.client.authz.model": tls.client_authz_model,
-        "tls.client.authz.policy": tls.client_authz_policy,
-    }
-    for key, path in files.items():
-        if path is None:
-            raise ConfigError(f"tls.client.authz.enabled: true needs {key}; name the file there")
-
-
-def _check_http(config: Config) -> None:
-    http, tls = config.http, config.tls
-    if not http.authz_enabled:
-        return
-    if not tls.client_authz_enabled or tls.client_authz_tokens is None:
-        raise ConfigError(
-            "http.authz.enabled: true needs to know clients by their tokens; set tls.client.authz.enabled "
-            "and tls.client.authz.tokens"
-        )
-    if http.listen is not None and not tls.enabled and not is_loopback(http.listen.host):
-        raise ConfigError(
-            "http.authz.enabled: true without TLS would let tokens cross the network in plain text; set "
-            "tls.key and tls.cert, or an address of this machine as http.listen"
-        )
-
-
-def _check_pair(one: str, one_value: object, other: str, other_value: object) -> None:
-    if (one_value is None) != (other_value is None):
-        given, missing = (one, other) if other_value is None else (other, one)
-        raise ConfigError(f"{given} is set without {missing}; TLS needs both files")
-
-
-def _with_keys(config: Config, environ: Mapping[str, str]) -> Config:
-    """Load the master keys. They are not settings: their text is used verbatim and never shown."""
-    streams = config.streams
-    try:
-        keyring = Keyring.load(environ)
-    except MasterKeyError as error:
-        if streams.encryption:
-            raise ConfigError(f"streams.encryption: true needs a master key: {error}") from None
-        return replace(config, keyring_problem=str(error))
-    if streams.encryption_old_keys_file is not None:
-        try:
-            keyring = Keyring.load(environ, streams.encryption_old_keys_file)
-        except MasterKeyError as error:
-            raise ConfigError(f"{OLD_KEYS_SETTING} cannot be used: {error}") from None
-    return replace(config, keyring=keyring)
-
-
-def _warnings(config: Config, given: Mapping[str, Setting], environ: Mapping[str, str]) -> list[str]:
-    found = []
-    listen, host = config.listen, config.client_host
-    if host is not None and listen is not None and "port" not in given and listen.port != config.port:
-        found.append(
-            f"listen has port {listen.port}, but clients connect to {host}:{config.port}, because host is "
-            "set and port is not; set port to one that clients can reach"
-        )
-    if config.streams.segment_max_bytes > MAX_SEGMENT_BYTES:
-        found.append(
-            "streams.segment.max.bytes is more than a segment can have; "
-            f"segments get {MAX_SEGMENT_BYTES} bytes"
-        )
-    if config.tls.client_auth_ca is not None and not config.tls.client_auth_enabled:
-        found.append("tls.client.auth.ca has no effect while tls.client.auth.enabled is false")
-    if config.clustering.tls_ca is not None and not config.tls.enabled:
-        found.append("clustering.tls.ca has no effect without tls.cert and tls.key")
-    for key, file in (("policy", config.tls.client_authz_policy), ("tokens", config.tls.client_authz_tokens)):
-        if file is not None and not config.tls.client_authz_enabled:
-            found.append(f"tls.client.authz.{key} has no effect while tls.client.authz.enabled is false")
-    if config.nats.embedded_config is not None and not config.nats.embedded:
-        found.append("nats.embedded.config has no effect while nats.embedded is false")
-    servers = given.get("nats.servers")
-    if servers is not None and servers.origin == sources.COMMAND_LINE and "@" in str(servers.value):
-        found.append(
-            "--nats-servers has a password or token, which everybody on this machine can see in the list of "
-            "processes (ps); use nats.user with nats.password.file, or nats.token.file"
-        )
-    if config.keyring is None and environ.get(VARIABLE):
-        found.append(f"{config.keyring_problem}; without one no encrypted stream can be created or read")
-    elif config.keyring is None and config.streams.encryption_old_keys_file is not None:
-        found.append(f"{OLD_KEYS_SETTING} has no effect while {VARIABLE} is not set")
-    return found
+    return tuple(key for section in ("", *SECTIONS) for key, _ in section_fields(section))

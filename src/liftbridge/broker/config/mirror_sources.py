@@ -1,14 +1,14 @@
-"""The file `mirrors.sources.file`: the other clusters that mirrors may copy from, and the login for each.
+"""Reads `mirrors.sources.file`, which lists the clusters that mirrors may copy from, with their credentials.
 
     logs-eu:
       servers: [logs-eu:9292]
       tls.ca: /etc/liftbridge/eu-ca.pem
       token.file: /etc/liftbridge/eu.token
 
-Only whoever operates a server writes this file. Clients choose among its entries. So no client can make a
-server open a file, connect to an address, or send a login to another cluster than its own.
+Only the operator writes this file, and clients merely choose among its entries. A client therefore cannot
+make a server open a file, connect to an address, or send credentials to the wrong cluster.
 
-Invariant: the file names the files with secrets, and has none itself. So errors may quote it.
+Invariant: the file refers to secrets only by path, so error messages may quote it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from liftbridge.broker.config import sources, values
-from liftbridge.broker.config.values import ConfigError, Kind, Raw, Setting, shown
+from liftbridge.broker.config.values import ConfigError, Raw, Setting, ValueType, shown
 from liftbridge.client._connections.connection import split_address
 
 KEY = "mirrors.sources.file"
@@ -31,7 +31,7 @@ _KEYS = ("servers", "tls.enabled", *_FILES)
 
 @dataclass(frozen=True)
 class MirrorSource:
-    """Another cluster. Without `ca`, TLS trusts the authorities of the system."""
+    """A cluster that mirrors may copy from. Without `ca`, TLS trusts the system's CAs."""
 
     name: str
     servers: tuple[str, ...]
@@ -62,7 +62,7 @@ def read_sources(path: Path) -> dict[str, MirrorSource]:
 def _source(name: str, given: Mapping[str, Setting], path: Path) -> MirrorSource:
     if "servers" not in given:
         raise ConfigError(f"{path}: source {name} has no servers; add `servers: [HOST:PORT]`")
-    servers = Kind("a list such as [logs-eu:9292]", _addresses).read(f"{name}.servers", given["servers"])
+    servers = ValueType("a list such as [logs-eu:9292]", _addresses).read(f"{name}.servers", given["servers"])
     named = [values.file_path().read(f"{name}.{key}", given[key]) if key in given else None for key in _FILES]
     ca, certificate, key, token_file = (file and path.parent / file for file in named)
     if key is not None and certificate is None:

@@ -23,7 +23,7 @@ class PartitionSettings:
         compact_partitions: how many partitions of the stream may be compacted at the same time.
         auto_pause_time: the idle time after which the partition is paused. 0 turns this off.
         auto_pause_disable_if_subscribers: a partition with subscribers is not paused.
-        excluded_subjects: what the subjects of messages begin with that are not recorded. Empty for none.
+        excluded_subjects: messages whose subject has this prefix are not recorded. Empty for none.
     """
 
     log: LogOptions
@@ -41,7 +41,7 @@ class PartitionSettings:
     auto_pause_disable_if_subscribers: bool
     excluded_subjects: str
     namespace: str
-    own: Collection[str]  # the settings that the stream has for itself
+    own: Collection[str]  # the names of the settings that the stream overrides
 
 
 def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
@@ -70,7 +70,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
             if own.auto_pause_disable_if_subscribers is None
             else own.auto_pause_disable_if_subscribers
         ),
-        # A wildcard at the beginning also matches what the servers of the cluster say to each other.
+        # A leading wildcard would also match the internal messages between the servers.
         excluded_subjects=f"{config.clustering.namespace}." if wildcard_first else "",
         namespace=config.clustering.namespace,
         own=_own(server, own),
@@ -78,7 +78,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
 
 
 def has_nats_acks(config: Config, stream: Stream) -> bool:
-    """Whether a stream answers plain NATS messages."""
+    """Whether a stream acks plain NATS messages that have a reply subject."""
     own = stream.settings.nats_acks
     return (
         (config.streams.nats_acks if own is None else own)
@@ -88,22 +88,23 @@ def has_nats_acks(config: Config, stream: Stream) -> bool:
 
 
 def stored_defaults(server: StreamsConfig) -> StreamSettings:
-    """The defaults that a stream stores, so that no setting of these ever becomes None again.
+    """Return the defaults that are copied into a stream when it is created or a setting is reset.
 
-    For streams of earlier versions, None means off. `plain_subjects.py` has the reason for `nats_plain`.
+    They must be stored because None means off, for the sake of streams created by earlier versions.
+    `plain_subjects.py` has the reason for `nats_plain`.
     """
     window = server.dedup_window // MILLISECOND
     return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_zero_suffix=True)
 
 
 def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:
-    """The settings that were chosen for a stream, and not copied from a server when it was created."""
+    """Return the names of the settings that a user chose for a stream, as opposed to copied defaults."""
     defaults = stored_defaults(server)
     return tuple(name for name, value in own.given().items() if value != getattr(defaults, name))
 
 
 def in_effect(stream: Stream, settings: PartitionSettings) -> StreamSettings:
-    """Return the complete settings of a stream whose partitions have these."""
+    """Express the effective settings of a partition as complete `StreamSettings`."""
     log = settings.log
     return StreamSettings(
         retention_max_bytes=log.retention_max_bytes,
@@ -132,7 +133,7 @@ def in_effect(stream: Stream, settings: PartitionSettings) -> StreamSettings:
 def complete_settings(
     config: Config, own: StreamSettings, guarantees: Guarantees, subjects: Sequence[str]
 ) -> StreamSettings:
-    """Return all settings that a new stream with these own ones would have."""
+    """Return the effective settings that a new stream with the overrides `own` would have."""
     stream = Stream(
         "",
         subjects[0],
@@ -162,8 +163,7 @@ def _has_tombstones(server: StreamsConfig, stream: Stream) -> bool:
 
 
 def _cleaner_interval(server: StreamsConfig, own: StreamSettings) -> int:
-    """How often a stream is cleaned. One with a short retention of its own is cleaned more often, so that the
-    retention takes effect soon after its time."""
+    """Return how often a stream is cleaned. A short retention override shortens the interval to match."""
     if own.cleaner_interval_ms:
         return own.cleaner_interval_ms * MILLISECOND
     interval = server.cleaner_interval or 300 * SECOND
@@ -173,8 +173,10 @@ def _cleaner_interval(server: StreamsConfig, own: StreamSettings) -> int:
 
 
 def _segment_max_age(server: StreamsConfig, own: StreamSettings) -> int:
-    """The age at which a segment ends. Retention removes whole segments, so one must not last longer than the
-    stream keeps its messages."""
+    """Return the age at which a segment is rolled.
+
+    Retention removes whole segments, so a segment must not span more than the stream's retention time.
+    """
     if own.segment_max_age_ms is None and own.retention_max_age_ms:
         retention = own.retention_max_age_ms * MILLISECOND
         return min(server.segment_max_age or retention, retention)
@@ -200,7 +202,7 @@ def _log_options(server: StreamsConfig, own: StreamSettings, *, tombstones: bool
         compact_memory_bytes=server.compact_memory_bytes,
         compression=own.compression or server.compression,
         encryption=server.encryption if own.encryption is None else own.encryption,
-        # A stream has got the default of a server when it was created. Earlier ones have none.
+        # New streams store the server's default at creation. Streams of earlier versions have no window.
         dedup_window_ns=min((own.dedup_window_ms or 0) * MILLISECOND, INT64_MAX),
         dedup_max_bytes=server.dedup_max_bytes,
     )

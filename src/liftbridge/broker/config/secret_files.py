@@ -1,7 +1,7 @@
-"""Passwords, tokens and the cluster secret from files, so that they need not stand in the configuration.
+"""Reads passwords, tokens and the cluster secret from files, to keep them out of the configuration.
 
-`nats.password.file` gives `nats.password`, and so on. The text of the file is read as if it were written in
-its place, without the line break at its end.
+`nats.password.file` supplies `nats.password`, and so on. The file's content, without its trailing newline, is
+parsed as if it were the value of that key.
 
 Invariant: a secret has one source. The same place (file, environment or command line) may not give both the
 secret and its file.
@@ -17,7 +17,7 @@ from liftbridge.util.user_text import TextError, decode
 
 MAX_BYTES = 4096
 
-# The key of the file, and the key that it gives.
+# Maps the key of each file to the key of the secret that it supplies.
 SECRET_FILES = {
     "clustering.secret.file": "clustering.secret",
     "nats.password.file": "nats.password",
@@ -26,8 +26,7 @@ SECRET_FILES = {
 
 
 def with_secrets(settings: Mapping[str, Setting]) -> dict[str, Setting]:
-    """Return the settings of one source, with the secrets from the files that they name. Raises
-    ConfigError."""
+    """Return one source's settings plus the secrets from the files that they name. Raises ConfigError."""
     found = dict(settings)
     for key, secret in SECRET_FILES.items():
         if key not in settings or not settings[key].value:

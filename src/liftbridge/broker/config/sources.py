@@ -36,8 +36,9 @@ _NULL_TAG = "tag:yaml.org,2002:null"
 _STANDARD_TAGS = "tag:yaml.org,2002:"
 
 
-class _Loader(yaml.SafeLoader):
-    """Refuses what YAML takes from an unquoted value: a tag (`!text`) or an anchor (`&text`)."""
+class _StrictYamlLoader(yaml.SafeLoader):
+    """A YAML loader that rejects unquoted values which YAML would misread as a tag (`!x`) or anchor
+    (`&x`)."""
 
     def compose_scalar_node(self, anchor: Any) -> yaml.ScalarNode:
         node: yaml.ScalarNode = super().compose_scalar_node(anchor)
@@ -68,14 +69,9 @@ def from_file(path: str) -> dict[str, Setting]:
 
 
 def from_yaml(data: bytes, origin: str) -> dict[str, Setting]:
-    """Return the settings in YAML text.
+    """Return the settings in the content of a YAML file. `origin` names the file in errors.
 
-    Args:
-        data: the text, as an editor has saved it.
-        origin: the name of the file, for errors.
-
-    Raises:
-        ConfigError: not YAML, not a mapping, a key given twice, or too large once aliases are expanded.
+    Raises ConfigError if it is not a YAML mapping, repeats a key, or is too large once aliases are expanded.
     """
     try:
         root = _compose(decode(data), origin)
@@ -89,7 +85,7 @@ def from_yaml(data: bytes, origin: str) -> dict[str, Setting]:
         raise ConfigError(
             f"{origin}: a configuration file is a mapping of keys to values, such as `port: 9292`"
         )
-    for key, line, value in _Walk(origin).leaves(root, "", 0):
+    for key, line, value in _YamlWalker(origin).leaves(root, "", 0):
         if key in settings:
             raise ConfigError(f"{origin}: the key {key} is given twice, in lines {lines[key]} and {line}")
         settings[key] = Setting(value, f"{origin}, line {line}")
@@ -99,7 +95,7 @@ def from_yaml(data: bytes, origin: str) -> dict[str, Setting]:
 
 def _compose(text: str, origin: str) -> yaml.Node | None:
     try:
-        loader = _Loader(text)
+        loader = _StrictYamlLoader(text)
         try:
             return loader.get_single_node()
         finally:
@@ -118,7 +114,7 @@ def _compose(text: str, origin: str) -> yaml.Node | None:
         raise ConfigError(f"{origin}: nested too deeply, at most {MAX_DEPTH} levels are allowed") from None
 
 
-class _Walk:
+class _YamlWalker:
     """Walks over the nodes of a file. It counts them, so that nested aliases cannot exhaust memory."""
 
     def __init__(self, origin: str) -> None:
@@ -176,12 +172,12 @@ def variables(key: str) -> tuple[str, str]:
 def from_environment(
     environ: Mapping[str, str], keys: Collection[str]
 ) -> tuple[dict[str, Setting], list[str]]:
-    """Return the settings in `LIFTBRIDGE_...` variables, and a sentence for each variable that is none.
+    """Return the settings in `LIFTBRIDGE_...` variables, and warnings about ignored variables.
 
-    A variable has the name of its key in upper case, with dots or with underscores. An empty value counts as
-    not set. A line break at its end is left out: secrets of Kubernetes often have one. A variable that
-    matches no key is ignored, because it may belong to another program. So is the address that Kubernetes
-    puts into `LIFTBRIDGE_PORT` for a service named `liftbridge`, or into `LIFTBRIDGE_CLUSTERING_PORT`.
+    A variable is named after its key in upper case, with dots or underscores. An empty value counts as unset.
+    Trailing newlines, which are common in Kubernetes secrets, are removed. A variable that matches no key is
+    ignored, because it may belong to another program. So is the address that Kubernetes puts into
+    `LIFTBRIDGE_PORT` or `LIFTBRIDGE_CLUSTERING_PORT` for a service of that name.
 
     Raises:
         ConfigError: both spellings of a variable are set to different values.
@@ -223,7 +219,7 @@ def _as_text(value: object) -> Raw:
 def check_keys(settings: Mapping[str, Setting], keys: Collection[str]) -> None:
     """Raise ConfigError for the first unknown key, and suggest the closest known key.
 
-    A section without keys sets nothing.
+    An empty section is accepted.
     """
     for key, setting in settings.items():
         if key not in keys and not (not setting.value and _is_section(key, keys)):

@@ -1,8 +1,8 @@
 """Creates the TLS contexts for gRPC clients, for other servers and for NATS.
 
-The files are read at start-up. A missing or invalid file stops the server with an error that names the key
-and the file. The minimum version is TLS 1.2. A private key with a passphrase is refused, because a server has
-nobody to ask for it.
+The files are read at startup. If one is missing or invalid, the functions here raise ConfigError with the key
+and the path. The minimum version is TLS 1.2. A private key with a passphrase is refused, because a server
+cannot prompt for it.
 """
 
 from __future__ import annotations
@@ -21,12 +21,8 @@ from liftbridge.util.pem_files import load_authorities, load_pair, read_text
 def server_ssl_context(tls: TlsConfig) -> ssl.SSLContext | None:
     """Return the context for the gRPC listener (ALPN h2), or None when TLS is off.
 
-    With client authentication, a client needs a certificate that is signed by `tls.client.auth.ca`. Without
-    that key, the system's authorities apply. If clients may identify themselves by tokens, a client may do
-    without a certificate, but not show an invalid one.
-
-    Raises:
-        ConfigError: a file cannot be read or used.
+    With client authentication, a client needs a certificate signed by `tls.client.auth.ca`, or by one of the
+    system's CAs if that key is unset. If tokens are enabled, the certificate is optional but must be valid.
     """
     if tls.key is None or tls.cert is None:
         return None
@@ -42,11 +38,7 @@ def server_ssl_context(tls: TlsConfig) -> ssl.SSLContext | None:
 
 
 def http_ssl_context(tls: TlsConfig) -> ssl.SSLContext:
-    """Return the context for metrics and health over HTTPS, with the certificate of the gRPC listener.
-
-    Raises:
-        ConfigError: a file cannot be read or used.
-    """
+    """Return the context for metrics and health over HTTPS, with the certificate of the gRPC listener."""
     assert tls.key is not None, "TLS is on"
     assert tls.cert is not None, "TLS is on"
     return _context_with_certificate(ssl.PROTOCOL_TLS_SERVER, "http/1.1", tls.cert, tls.key)
@@ -55,12 +47,8 @@ def http_ssl_context(tls: TlsConfig) -> ssl.SSLContext:
 def peer_ssl_context(tls: TlsConfig, clustering: ClusteringConfig) -> ssl.SSLContext | None:
     """Return the context for connections to other servers of the cluster, or None when TLS is off.
 
-    The server presents its own certificate. It verifies the certificate of the other server, which has to
-    name the host that was connected to. The authorities are those of `clustering.tls.ca`, else of
-    `tls.client.auth.ca`, else of the system.
-
-    Raises:
-        ConfigError: a file cannot be read or used.
+    The server presents its own certificate and verifies the other server's, including its host name. It
+    trusts `clustering.tls.ca` if set, otherwise `tls.client.auth.ca`, otherwise the system's CAs.
     """
     if tls.key is None or tls.cert is None:
         return None
@@ -78,10 +66,7 @@ def nats_ssl_context(nats: NatsConfig) -> ssl.SSLContext | None:
     """Return the context for connections to NATS, or None when the configuration does not ask for TLS.
 
     A `nats.tls` key or a `tls://` URL turns TLS on. The server's certificate is verified against
-    `nats.tls.ca`, or against the system's authorities. New connections use files that have changed.
-
-    Raises:
-        ConfigError: a file cannot be read or used.
+    `nats.tls.ca`, or against the system's CAs. New connections pick up changed files.
     """
     pair = (nats.tls_cert, nats.tls_key)
     if pair == (None, None) and nats.tls_ca is None and not any(u.startswith("tls://") for u in nats.servers):

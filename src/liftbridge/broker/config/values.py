@@ -1,11 +1,11 @@
-"""How one configuration value is read: its kinds, its accepted forms, its errors.
+"""Parsers for the types of configuration values.
 
-Files, environment variables and the command line all hand over text (or a list of texts), so there is one
-set of readers for the three of them and a value means the same wherever it is written. In particular YAML's
-own guesses are not used: `no` as a server id stays the text `no`, and `1:30` is not the number 90.
+Files, environment variables and flags all supply strings or lists of strings, so a value means the same
+wherever it is written. YAML's implicit typing is not used: `no` as a server id stays the string `no`, and
+`1:30` is not the number 90.
 
-Invariant: a value is either read exactly or refused with `ConfigError`; nothing turns silently into zero
-or false. Times are integer nanoseconds, sizes integer bytes.
+Invariant: a value is either parsed exactly or refused with `ConfigError`; nothing silently becomes zero or
+false. Durations are integer nanoseconds, and sizes are integer bytes.
 """
 
 from __future__ import annotations
@@ -53,18 +53,20 @@ class Setting:
 
 
 @dataclass(frozen=True)
-class Kind(Generic[T]):
-    """A type of value.
+class ValueType(Generic[T]):
+    """The type of a configuration value, with its parser.
 
     Attributes:
-        accepts: describes accepted values, in words that fit after "give".
-        parse: parses the text. It raises ValueError for an invalid one; the error shows its message.
+        accepts: describes the accepted values; error messages put it after the word "give".
+        parse: raises ValueError for invalid input, optionally with a message for the user.
         hide: removes secrets from a value before an error shows it.
+        name: the name of the type in the configuration reference.
     """
 
     accepts: str
     parse: Callable[[Raw], T]
     hide: Callable[[str], str] = str
+    name: str = "text"
 
     def read(self, key: str, setting: Setting) -> T:
         """Return the parsed value of `setting`, which was given for `key`. Raises ConfigError."""
@@ -98,8 +100,8 @@ _TRUE = frozenset({"1", "t", "true", "y", "yes", "on"})
 _FALSE = frozenset({"0", "f", "false", "n", "no", "off"})
 
 
-def boolean() -> Kind[bool]:
-    """Return the kind of booleans: YAML's words and the short forms t, f, 1 and 0, in any case."""
+def boolean() -> ValueType[bool]:
+    """Return the parser for booleans: YAML's words and the short forms t, f, 1 and 0, in any case."""
 
     def parse(raw: Raw) -> bool:
         word = _single(raw).lower()
@@ -109,22 +111,22 @@ def boolean() -> Kind[bool]:
             return False
         raise ValueError
 
-    return Kind("true or false", parse)
+    return ValueType("true or false", parse, name="bool")
 
 
-def integer(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> Kind[int]:
-    """Return the kind of integers from `minimum` to `maximum`. `note` is appended to the error text."""
+def integer(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> ValueType[int]:
+    """Return the parser for integers from `minimum` to `maximum`. `note` is appended to error messages."""
     return _bounded("a whole number of", parse_whole, minimum, maximum, note)
 
 
-def size(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> Kind[int]:
-    """Return the kind of sizes in bytes, with an optional unit. The arguments are those of `integer`."""
+def size(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> ValueType[int]:
+    """Return the parser for sizes in bytes, with an optional unit. The arguments are those of `integer`."""
     return _bounded(f"{SIZE_FORMS},", parse_size, minimum, maximum, note)
 
 
 def _bounded(
     forms: str, parse_number: Callable[[str], int], minimum: int, maximum: int, note: str
-) -> Kind[int]:
+) -> ValueType[int]:
     upper = f" and at most {maximum}" if maximum < INT64_MAX else ""
 
     def parse(raw: Raw) -> int:
@@ -133,20 +135,20 @@ def _bounded(
             raise ValueError
         return number
 
-    return Kind(f"{forms} at least {minimum}{upper}{note}", parse)
+    return ValueType(f"{forms} at least {minimum}{upper}{note}", parse, name="int")
 
 
-def limit(kind: Kind[int]) -> Kind[int]:
-    """Return a kind of limits, for which -1 means "no limit", as 0 does."""
+def limit(kind: ValueType[int]) -> ValueType[int]:
+    """Extend the parser of a limit to accept -1 as a synonym for 0, which means "no limit"."""
 
     def parse(raw: Raw) -> int:
         return 0 if raw == "-1" else kind.parse(raw)
 
-    return Kind(f"{kind.accepts}; 0 or -1 means no limit", parse)
+    return ValueType(f"{kind.accepts}; 0 or -1 means no limit", parse, name=kind.name)
 
 
-def duration(shortest: int, minimum: int = 0) -> Kind[int]:
-    """Return the kind of durations, parsed to integer nanoseconds.
+def duration(shortest: int, minimum: int = 0) -> ValueType[int]:
+    """Return the parser for durations, which yields integer nanoseconds.
 
     In files of the original Liftbridge, a number without a unit is nanoseconds. People who write one usually
     mean seconds or milliseconds, and a retention time that is a million times too short empties a stream.
@@ -173,11 +175,11 @@ def duration(shortest: int, minimum: int = 0) -> Kind[int]:
             )
         return nanoseconds
 
-    return Kind(accepts, parse)
+    return ValueType(accepts, parse, name="duration")
 
 
-def duration_between(min_seconds: int, max_seconds: int) -> Kind[int]:
-    """Return the kind of durations within these limits, parsed to integer nanoseconds."""
+def duration_between(min_seconds: int, max_seconds: int) -> ValueType[int]:
+    """Return the parser for durations within the given limits, which yields integer nanoseconds."""
 
     def parse(raw: Raw) -> int:
         nanoseconds = parse_duration(_single(raw), bare=NANOSECOND)
@@ -185,7 +187,7 @@ def duration_between(min_seconds: int, max_seconds: int) -> Kind[int]:
             raise ValueError
         return nanoseconds
 
-    return Kind(f"a duration from {min_seconds}s to {max_seconds}s", parse)
+    return ValueType(f"a duration from {min_seconds}s to {max_seconds}s", parse, name="duration")
 
 
 # Strings
@@ -194,8 +196,8 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 _NAME = re.compile(r"[^\s.*>/\\\x00-\x1f\x7f]{1,255}")
 
 
-def text() -> Kind[str | None]:
-    """Return the kind of texts on one line. An empty text counts as not set."""
+def text() -> ValueType[str | None]:
+    """Return the parser for single-line strings. An empty string counts as unset."""
 
     def parse(raw: Raw) -> str | None:
         value = _single(raw)
@@ -203,12 +205,11 @@ def text() -> Kind[str | None]:
             raise ValueError
         return value or None
 
-    return Kind("a text on one line", parse)
+    return ValueType("a text on one line", parse)
 
 
-def secret(shortest: int = 0) -> Kind[str | None]:
-    """Return the kind of passwords and tokens of at least `shortest` characters. Errors never show the value,
-    and blanks are kept."""
+def secret(shortest: int = 0) -> ValueType[str | None]:
+    """Return the parser for passwords and tokens. It keeps spaces, and its errors never show the value."""
 
     def parse(raw: Raw) -> str | None:
         if not isinstance(raw, str) or _CONTROL.search(raw) or 0 < len(raw) < shortest:
@@ -216,13 +217,13 @@ def secret(shortest: int = 0) -> Kind[str | None]:
         return raw or None
 
     accepts = "a text on one line" + (f" of at least {shortest} characters" if shortest else "")
-    return Kind(accepts, parse, lambda value: "(hidden)")
+    return ValueType(accepts, parse, lambda value: "(hidden)")
 
 
-def name(default: str | None = None) -> Kind[str | None]:
-    """Return the kind of server ids and namespaces. They become parts of NATS subjects and of paths.
+def name(default: str | None = None) -> ValueType[str | None]:
+    """Return the parser for server ids and namespaces, which become parts of NATS subjects and paths.
 
-    An empty text counts as not set and means `default`.
+    An empty string yields `default`.
     """
 
     def parse(raw: Raw) -> str | None:
@@ -233,11 +234,11 @@ def name(default: str | None = None) -> Kind[str | None]:
             raise ValueError
         return value
 
-    return Kind("a name of at most 255 characters without blanks, dots, slashes, * and >", parse)
+    return ValueType("a name of at most 255 characters without blanks, dots, slashes, * and >", parse)
 
 
-def file_path() -> Kind[Path | None]:
-    """Return the kind of paths. An empty text counts as not set. The file system is not accessed."""
+def file_path() -> ValueType[Path | None]:
+    """Return the parser for paths. An empty string counts as unset. The file system is not accessed."""
 
     def parse(raw: Raw) -> Path | None:
         value = _single(raw)
@@ -245,11 +246,11 @@ def file_path() -> Kind[Path | None]:
             raise ValueError
         return Path(value) if value else None
 
-    return Kind("a path", parse)
+    return ValueType("a path", parse, name="file")
 
 
-def stream_setting(setting: StreamSetting, minimum: int = 0) -> Kind[Any]:
-    kinds: dict[str, Callable[[], Kind[Any]]] = {
+def stream_setting(setting: StreamSetting, minimum: int = 0) -> ValueType[Any]:
+    kinds: dict[str, Callable[[], ValueType[Any]]] = {
         "size": size,
         "number": lambda: integer(minimum, setting.maximum),
         "duration": lambda: duration(setting.shortest),
@@ -260,8 +261,8 @@ def stream_setting(setting: StreamSetting, minimum: int = 0) -> Kind[Any]:
     return limit(kind) if setting.unlimited else kind
 
 
-def choice(*words: str, any_case: bool = False) -> Kind[str]:
-    """Return the kind of fixed lower-case words. `any_case` also accepts upper case."""
+def choice(*words: str, any_case: bool = False) -> ValueType[str]:
+    """Return the parser for one of the lower-case `words`. `any_case` also accepts upper case."""
 
     def parse(raw: Raw) -> str:
         word = _single(raw)
@@ -270,7 +271,7 @@ def choice(*words: str, any_case: bool = False) -> Kind[str]:
             raise ValueError
         return word
 
-    return Kind("one of " + ", ".join(words), parse)
+    return ValueType("one of " + ", ".join(words), parse)
 
 
 # Addresses and lists
@@ -278,22 +279,21 @@ def choice(*words: str, any_case: bool = False) -> Kind[str]:
 # Hosts that mean all interfaces, `0.0.0.0` with IPv4 only (`listening.py`).
 EVERYWHERE = ("", "0.0.0.0", "::")
 _LISTEN = re.compile(r"(?:(\[[^\[\]]*\]|[^:\[\]]*):)?([0-9]{1,5})")
-# All interfaces, as the documentation of the original Liftbridge writes it.
+# The original Liftbridge's documentation writes "all interfaces" with this prefix.
 _ZEROS = "0:0:0:0:"
 _HOST = re.compile(r"[^\s/@\x00-\x1f\x7f]{0,255}")
 
 
 @dataclass(frozen=True)
 class ListenAddress:
-    """An address to listen on. An empty `host` means all interfaces; with `port` 0 the system chooses a
-    port."""
+    """An address to listen on. An empty `host` means all interfaces, and `port` 0 means any free port."""
 
     host: str
     port: int
 
 
-def listen_address() -> Kind[ListenAddress | None]:
-    """Return the kind of `host:port`, `[ipv6]:port`, `:port` and `port`."""
+def listen_address() -> ValueType[ListenAddress | None]:
+    """Return the parser for `host:port`, `[ipv6]:port`, `:port` and `port`."""
 
     def parse(raw: Raw) -> ListenAddress | None:
         value = _single(raw)
@@ -309,11 +309,12 @@ def listen_address() -> Kind[ListenAddress | None]:
             raise ValueError
         return ListenAddress(host, port)
 
-    return Kind("host:port with a port from 0 to 65535, such as :9292 or 127.0.0.1:9292", parse)
+    accepts = "host:port with a port from 0 to 65535, such as :9292 or 127.0.0.1:9292"
+    return ValueType(accepts, parse, name="host:port")
 
 
-def host_name() -> Kind[str | None]:
-    """Return the kind of host names and addresses (IPv6 with or without brackets)."""
+def host_name() -> ValueType[str | None]:
+    """Return the parser for host names and IP addresses (IPv6 with or without brackets)."""
 
     def parse(raw: Raw) -> str | None:
         value = _single(raw)
@@ -322,11 +323,11 @@ def host_name() -> Kind[str | None]:
             raise ValueError
         return value or None
 
-    return Kind("a host name or an IP address, without a port", parse)
+    return ValueType("a host name or an IP address, without a port", parse)
 
 
-def server_addresses() -> Kind[tuple[tuple[str, tuple[str, int]], ...]]:
-    """Return the kind of lists of `ID=HOST:PORT`, with `*` for all servers together."""
+def server_addresses() -> ValueType[tuple[tuple[str, tuple[str, int]], ...]]:
+    """Return the parser for lists of `ID=HOST:PORT`. The id `*` marks an address that reaches any server."""
 
     def parse(raw: Raw) -> tuple[tuple[str, tuple[str, int]], ...]:
         found = []
@@ -340,7 +341,8 @@ def server_addresses() -> Kind[tuple[tuple[str, tuple[str, int]], ...]]:
             found.append((server_id, (host, port)))
         return tuple(found)
 
-    return Kind("a list such as logs-0=logs-0.example.org:9292, logs-1=logs-1.example.org:9292", parse)
+    accepts = "a list such as logs-0=logs-0.example.org:9292, logs-1=logs-1.example.org:9292"
+    return ValueType(accepts, parse, name="list")
 
 
 def split_list(raw: Raw) -> tuple[str, ...]:
@@ -349,8 +351,8 @@ def split_list(raw: Raw) -> tuple[str, ...]:
     return tuple(item.strip() for item in items if item.strip())
 
 
-def list_of_names() -> Kind[tuple[str, ...]]:
-    """Return the kind of lists of server ids."""
+def list_of_names() -> ValueType[tuple[str, ...]]:
+    """Return the parser for lists of server ids."""
 
     def parse(raw: Raw) -> tuple[str, ...]:
         items = split_list(raw)
@@ -358,11 +360,11 @@ def list_of_names() -> Kind[tuple[str, ...]]:
             raise ValueError
         return items
 
-    return Kind("a list of server ids", parse)
+    return ValueType("a list of server ids", parse, name="list")
 
 
-def nats_urls() -> Kind[tuple[str, ...]]:
-    """Return the kind of lists of NATS servers. An item without a scheme gets `nats://`."""
+def nats_urls() -> ValueType[tuple[str, ...]]:
+    """Return the parser for lists of NATS URLs. An item without a scheme gets `nats://`."""
 
     def parse(raw: Raw) -> tuple[str, ...]:
         urls = tuple(_nats_url(item) for item in split_list(raw))
@@ -370,7 +372,8 @@ def nats_urls() -> Kind[tuple[str, ...]]:
             raise ValueError("an empty list")
         return urls
 
-    return Kind("a list of NATS servers such as nats://127.0.0.1:4222 or tls://host:4222", parse, hide_users)
+    accepts = "a list of NATS servers such as nats://127.0.0.1:4222 or tls://host:4222"
+    return ValueType(accepts, parse, hide_users, name="list")
 
 
 def _nats_url(item: str) -> str:

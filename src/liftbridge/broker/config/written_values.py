@@ -1,10 +1,10 @@
-"""Prepares values as people have written them, before their kinds read them.
+"""Normalizes configuration values before they are parsed.
 
-Quotes and blanks around a value are removed, `~` becomes the home directory, and a port in `host` becomes
-`port`. Passwords and the names that tell servers and clusters apart stay as they are: other servers may use
-the same text already. `suspicions` warns where one of them looks wrong.
+Quotes and spaces around a value are removed, `~` becomes the home directory, and a port in `host` moves to
+`port`. Secrets, server ids and namespaces stay unchanged, because other servers may already use the exact
+same string. `suspicions` warns if one of them looks wrong.
 
-Invariant: a data directory that a released version has created from the same text is found.
+Invariant: a data directory that a released version created from the same setting is still found.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _HOST_AND_PORT = re.compile(r"([^\s:\[\]]+|\[[^\[\]]+\]):([0-9]{1,5})")
 
 
 def prepared(settings: Mapping[str, Setting]) -> dict[str, Setting]:
-    """Return the settings of one source, ready to be read. Raises ConfigError."""
+    """Return the normalized settings of one source. Raises ConfigError."""
     found = {key: _prepared(key, setting) for key, setting in settings.items()}
     host, port = found.get("host"), found.get("port")
     match = _host_and_port(host)
@@ -57,9 +57,9 @@ def prepared(settings: Mapping[str, Setting]) -> dict[str, Setting]:
 
 
 def separate_ports(given: dict[str, Setting]) -> list[str]:
-    """Remove a port from `host` if `port` is another one, which then counts. Return a warning about it.
+    """Remove a port from `host` that conflicts with `port`, which takes precedence, and return a warning.
 
-    Released servers accept both, so this is no error.
+    The conflict is not an error, because released servers accept it.
     """
     host, port = given.get("host"), given.get("port")
     match = _host_and_port(host)
@@ -90,7 +90,7 @@ def _prepared(key: str, setting: Setting) -> Setting:
 
 
 def suspicions(config: object, environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield a sentence for each value in a `Config` that is probably not what somebody meant."""
+    """Yield a warning for each value in a `Config` that is probably a mistake, such as an unexpanded $VAR."""
     if (reason := suspicion(environ.get(VARIABLE, ""))) and is_variable(environ[VARIABLE]):
         yield f"{VARIABLE} {reason}"
     for key, value in _values(config):

@@ -1,11 +1,11 @@
-"""Tells whether the machine may have stopped since the last use of a data directory.
+"""Detects whether the machine may have rebooted since a data directory was last used.
 
-The page cache survives the end of a process, but not a stop of the machine. Only after a stop may unsynced
-data be lost in part, and recovery has to know that. The file `boot` holds the kernel's id of the boot in
-which the logs were last opened.
+The page cache survives a process crash, but not a power loss or reboot. Only then can unsynced data be partly
+lost, and recovery has to know that. The file `boot` holds the kernel's id of the boot in which the logs were
+last opened.
 
-Invariant: the id is written only after every log was opened, and so synced, since that boot. An unknown boot
-counts as a stop of the machine. That is harmless for an intact log.
+Invariant: the id is written only after every log has been opened, and thereby synced, in that boot. An
+unknown boot id counts as a reboot, which is harmless for an intact log.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def boot_id() -> str:
 
 
 def power_may_be_lost(data_dir: Path) -> bool:
-    """Whether the machine may have stopped since the logs in the directory were last opened. This blocks."""
+    """Whether the machine may have rebooted since the logs in the directory were last opened. This blocks."""
     try:
         stored = (data_dir / BOOT_FILE).read_text(errors="replace")
     except OSError:
@@ -43,5 +43,5 @@ def power_may_be_lost(data_dir: Path) -> bool:
 
 
 def remember_boot(data_dir: Path) -> None:
-    """Store that every log was opened since this boot. This blocks. Raises OSError."""
+    """Record that every log has been opened during this boot. This blocks. Raises OSError."""
     replace_file(data_dir / BOOT_FILE, boot_id().encode())

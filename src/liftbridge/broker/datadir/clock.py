@@ -1,6 +1,6 @@
 """Detects jumps of the machine's clock, so that retention does not delete messages too early.
 
-The kernel also has a monotonic clock, which starts with the machine and which nobody sets. If the two clocks
+The kernel also has a monotonic clock, which starts at boot and cannot be set. If the two clocks
 advance differently within a second, the machine's clock has jumped. The server then logs a warning and
 corrects the age of messages (`log/clock.py`).
 
@@ -31,25 +31,24 @@ from liftbridge.log.clock import ClockError, ClockHistory, machine_clock
 from liftbridge.util.durable_files import replace_file
 
 CLOCK_FILE = "clock"
-LOOK_SECONDS = 1.0
-NOTE_SECONDS = 60
+CHECK_INTERVAL = 1.0
+TOUCH_INTERVAL = 60
 """How often the modification time of the file is updated."""
 _FORMAT = 1
 _LONG_PAUSE_NS = 3600 * 10**9
-"""A longer pause or a larger correction is logged as a warning."""
+"""A longer downtime of the machine is logged as a warning."""
 
 logger = logging.getLogger("liftbridge.clock")
 
 
 def boot_clock() -> int:
-    """Return the time since the machine started, in ns. It includes the time that the machine was
-    suspended."""
+    """Return the time since boot in ns, including any time that the machine was suspended."""
     # macOS has no CLOCK_BOOTTIME. Its monotonic clock also counts while the machine is suspended.
     return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 @dataclass(frozen=True)
-class _Noted:
+class _StoredClockState:
     """The content of the file. `ahead` is the difference between the machine's clock and the boot clock."""
 
     boot: str
@@ -58,8 +57,7 @@ class _Noted:
 
 
 class ClockWatch:
-    """Compares the machine's clock with the boot clock. `open` creates it, `run` watches, and `now` returns
-    the time.
+    """Detects jumps of the wall clock by comparing it with the boot clock. Call `open`, then `run`.
 
     Attributes:
         jumps: the number of jumps since the start.
@@ -80,13 +78,13 @@ class ClockWatch:
         self._boot = boot_id() if boot is None else boot
         self._history = ClockHistory()
         self._ahead = 0
-        self._noted: _Noted | None = None
+        self._noted: _StoredClockState | None = None
         self.jumps = 0
         self.last_jump_ns = 0
 
     @classmethod
     def open(cls, data_dir: Path) -> ClockWatch:
-        """Find out what the clock has done since a server last used the directory. This blocks."""
+        """Create the watch and detect jumps since a server last used the directory. This blocks."""
         watch = cls(data_dir / CLOCK_FILE)
         watch.begin()
         return watch
@@ -115,18 +113,18 @@ class ClockWatch:
         """Check the clock every second and keep the file up to date, until cancelled."""
         noted_at = trio.current_time()
         while True:
-            await trio.sleep(LOOK_SECONDS)
+            await trio.sleep(CHECK_INTERVAL)
             self.now()
             changed = self._noted is None or self._noted.history != self._history
-            if changed or trio.current_time() - noted_at >= NOTE_SECONDS:
+            if changed or trio.current_time() - noted_at >= TOUCH_INTERVAL:
                 noted_at = trio.current_time()
                 await trio.to_thread.run_sync(self.note)
 
     def note(self) -> None:
         """Update the file. This blocks. A running server detects jumps without the file."""
-        current = _Noted(self._boot, self._ahead, self._history)
+        current = _StoredClockState(self._boot, self._ahead, self._history)
         try:
-            if not self._says_enough(current):
+            if not self._is_file_current(current):
                 replace_file(self._path, _encode(current))
                 self._noted = current
             now = self._clock()
@@ -139,7 +137,7 @@ class ClockWatch:
                 error,
             )
 
-    def _says_enough(self, current: _Noted) -> bool:
+    def _is_file_current(self, current: _StoredClockState) -> bool:
         """Whether the file is still accurate enough. Clocks are constantly adjusted by small amounts."""
         noted = self._noted
         if noted is None or (noted.boot, noted.history) != (current.boot, current.history):
@@ -169,7 +167,7 @@ class ClockWatch:
         )
 
     def _notice_pause(self, last: int, now: int) -> None:
-        """Record what is known after a reboot. `last` is the last time at which a server ran."""
+        """Record the downtime across a reboot. `last` is the last time at which a server ran."""
         by = now - last
         if by < -CLOCK_TOLERANCE_NS:
             self._learn(last, by)
@@ -198,22 +196,24 @@ def _duration(ns: int) -> str:
     return str(timedelta(seconds=round(abs(ns) / 1e9)))
 
 
-def _encode(noted: _Noted) -> bytes:
+def _encode(noted: _StoredClockState) -> bytes:
     return json.dumps({"format": _FORMAT, **asdict(noted)}).encode()
 
 
-def _read(path: Path) -> _Noted | None:
+def _read(path: Path) -> _StoredClockState | None:
     """Return the content of the file. None when the file is missing or damaged."""
     try:
-        said = json.loads(path.read_bytes())
-        if said["format"] != _FORMAT:
-            raise ValueError(f"its format is {said['format']}")  # noqa: TRY301
-        history = said["history"]
+        stored = json.loads(path.read_bytes())
+        if stored["format"] != _FORMAT:
+            raise ValueError(f"its format is {stored['format']}")  # noqa: TRY301
+        history = stored["history"]
         errors = tuple(
             ClockError(int(each["first"]), int(each["last"]), int(each["behind"]), bool(each["certain"]))
             for each in history["errors"]
         )
-        return _Noted(str(said["boot"]), int(said["ahead"]), ClockHistory(int(history["since"]), errors))
+        return _StoredClockState(
+            str(stored["boot"]), int(stored["ahead"]), ClockHistory(int(history["since"]), errors)
+        )
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as error:

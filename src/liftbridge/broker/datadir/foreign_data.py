@@ -1,9 +1,8 @@
-"""Recognizes directories that a server must not open as its own: data of the original Liftbridge server, and
-an import that has not ended.
+"""Refuses directories that hold data of the original Liftbridge server or an unfinished import.
 
 A server would find neither streams nor messages there, and start as if the directory were empty.
 
-Invariant: a directory with our metadata is never refused for its other files. Servers of earlier versions
+Invariant: a directory with our metadata is never refused because of its other files, since earlier versions
 have taken over directories of the original.
 
 Tests: tests/importing/test_importer.py.
@@ -16,8 +15,7 @@ from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectoryError
 
-# What an import knows of its progress (importing/unfinished.py). The file exists until the import is
-# complete.
+# The progress of an import (importing/unfinished.py). The file exists until the import is complete.
 IMPORT_FILE = "import"
 _RAFT_FILES = ("raft/raft.db", "raft/snapshots")
 _CHECKPOINTS = ("leader-epoch-checkpoint", "replication-offset-checkpoint")

@@ -1,7 +1,7 @@
 """Stores the format version of a data directory, which keeps out releases that would misread it.
 
-The format version is the feature level that a server needs to open the directory. The file `format` has it in
-its first line, and the first release that supports it in the second, so that an older one can name it.
+The format version is the feature level that a server needs to open the directory. The first line of the file
+`format` has that number. The second has the first release that supports it, for older releases to report.
 
 Releases before 0.4.0 do not read that file. They do load the metadata snapshot with the highest index before
 they open any log, and exit if its header has an unknown version. So from format version 5 on, the directory
@@ -28,12 +28,12 @@ from liftbridge.util.durable_files import replace_file
 FORMAT_FILE = "format"
 BARRIER_INDEX = 10**20 - 1
 BARRIER_FILE = f"metadata/snapshot-{BARRIER_INDEX}"
-# Earlier releases take a file that is shorter than a snapshot header for damaged, and skip it.
+# The barrier is padded, because earlier releases skip a file shorter than a snapshot header as damaged.
 _BARRIER = struct.Struct("<8sI500x")
 
 
 class NewerFormatError(Exception):
-    """A newer release has written the directory. The text names it."""
+    """A newer release has written the data directory. The message names that release."""
 
 
 def read_format_version(data_dir: Path) -> int:

@@ -72,7 +72,7 @@ class DiskSpace:
         return self.problem is not None
 
     def stored(self, size: int) -> None:
-        """Count stored bytes, and check the free space when there are enough of them."""
+        """Count stored bytes, and check the free space each time they add up to a step."""
         self._stored += size
         if self._stored >= self._step > 0:
             self.look()
@@ -130,9 +130,9 @@ def _limit(status: os.statvfs_result, min_free: int | None) -> int:
 
 
 def lack_of_room(path: Path, min_free: int | None, lacked: bool) -> str:
-    """Return why the disk of a directory stores no messages, or "". This blocks.
+    """Return why the disk of a directory cannot store messages, or "". This blocks.
 
-    `lacked` says whether it did not store any at the last call. Then more has to be free, as in `DiskSpace`.
+    `lacked` is whether the previous call found a problem. If so, 10% more must be free, as in `DiskSpace`.
     """
     try:
         status = os.statvfs(path)
@@ -146,13 +146,12 @@ def lack_of_room(path: Path, min_free: int | None, lacked: bool) -> str:
 
 
 def _free(status: os.statvfs_result) -> int:
-    """The bytes that an unprivileged process may still use."""
+    """Return the bytes that an unprivileged process may still use."""
     return status.f_bavail * status.f_frsize
 
 
 def write_trial(directory: Path) -> None:
-    """Write as much as a batch to an unnamed temporary file, to find out whether the disk accepts messages.
-    Raises OSError."""
+    """Test whether the disk accepts a batch by writing a temporary file. Raises OSError."""
     with tempfile.TemporaryFile(dir=directory, suffix=".tmp", buffering=0) as file:
         written = 0
         while written < TRIAL_BYTES:

@@ -56,9 +56,12 @@ class DataDirectoryError(Exception):
 
 
 class DataDirectory:
-    """An open and locked data directory. `open` creates it, and `close` releases the lock. `cluster_id` is
-    None until the server has created or joined a cluster. `format_version` is the one that it had when it
-    was opened."""
+    """An open and locked data directory. Create it with `open`.
+
+    Attributes:
+        cluster_id: None until the server has created or joined a cluster.
+        format_version: the version at the time of opening.
+    """
 
     def __init__(
         self,
@@ -120,7 +123,7 @@ class DataDirectory:
             self.cluster_id = cluster_id
 
     def close(self) -> None:
-        """Release the lock. This may be called again."""
+        """Release the lock. Calling this more than once is harmless."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -156,7 +159,7 @@ def _take_lock(path: Path) -> int:
             os.ftruncate(descriptor, 0)
             write_all(descriptor, f"{os.getpid()}\n".encode(), 0)
         except OSError as error:
-            # The process id is only a help for operators. A server must also start on a full disk.
+            # The process id is only informational, and a server must be able to start on a full disk.
             logger.warning("the process id cannot be written to %s: %s", lock_path, error)
     except BaseException:
         os.close(descriptor)
@@ -188,7 +191,7 @@ def _establish(path: Path, configured_id: str | None, hook: StepHook) -> tuple[s
 def _establish_anew(
     path: Path, configured_id: str | None, damage: DataDirectoryError | None, hook: StepHook
 ) -> tuple[str, uuid.UUID | None]:
-    """Store the identity when the file is missing, or has the `damage`."""
+    """Recover or choose the identity and store it. `damage` is the file's error, or None if it is missing."""
     # Imported late: commands that only inspect files use this module without the metadata.
     from liftbridge.broker.datadir.identity_recovery import LostIdentityError, identity_in
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
-from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered
+from liftbridge.broker.metadata.journal import Journal, JournalError, RecoveredJournal
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBroker
 from liftbridge.core.metadata.operations import OperationError
@@ -27,8 +27,9 @@ class LostIdentityError(Exception):
 
 
 def identity_in(directory: Path) -> tuple[str, uuid.UUID] | None:
-    """Return the server id and the cluster of the journal in a metadata directory, or None without a journal.
-    The id is "" for a server that never registered.
+    """Return the server id and the cluster id in a metadata directory, or None if it has no journal.
+
+    The server id is "" for a server that never registered.
 
     Raises LostIdentityError.
     """
@@ -42,7 +43,7 @@ def identity_in(directory: Path) -> tuple[str, uuid.UUID] | None:
         raise LostIdentityError(str(error)) from error
 
 
-def _server_id(recovered: Recovered, node_id: int) -> str:
+def _server_id(recovered: RecoveredJournal, node_id: int) -> str:
     """Return the id with which a node registered last, or ""."""
     for entry in reversed(recovered.entries):
         if entry.kind is not EntryKind.COMMAND:

@@ -1,4 +1,4 @@
-"""The part of the server that watches the disk and the clock, and syncs the logs.
+"""The service that watches the disk and the clock, and syncs the logs.
 
 Tests: tests/system/server/test_server_disk.py, tests/system/server/test_server_clock.py.
 """
@@ -22,7 +22,7 @@ logger = logging.getLogger("liftbridge")
 
 
 class Storage(Part):
-    """See the module. `power_lost` says whether the machine may have stopped since the last run."""
+    """The storage service. `power_lost` is whether the machine may have rebooted since the last run."""
 
     clock: ClockWatch
     power_lost: bool
@@ -33,7 +33,6 @@ class Storage(Part):
         self.space = DiskSpace(self._path, parts.config.streams.disk_min_free)
 
     async def start(self) -> None:
-        """Watch the disk and the clock."""
         self.clock = await trio.to_thread.run_sync(ClockWatch.open, self._path)
         self.tasks.start_soon(self.clock.run)
         for role in (self.flusher, self.space):
@@ -41,11 +40,11 @@ class Storage(Part):
         self.power_lost = await trio.to_thread.run_sync(power_may_be_lost, self._path)
 
     async def remember_boot(self) -> None:
-        """Note that every log was opened, and so synced, since the machine has started."""
+        """Record that every log has been opened, and thereby synced, since the machine booted."""
         try:
             await trio.to_thread.run_sync(remember_boot, self._path)
         except OSError as error:
-            # The next start will assume that the machine has stopped, which is the safe assumption.
+            # The next start will assume that the machine has rebooted, which is safe.
             logger.warning("%s cannot be written: %s", self._path / BOOT_FILE, error)
 
     def problems(self) -> Iterable[ServerProblem]:

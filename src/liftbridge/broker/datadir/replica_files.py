@@ -29,7 +29,7 @@ logger = logging.getLogger("liftbridge.streams")
 
 
 def held_elsewhere(partition: Partition, brokers: Mapping[str, Broker], own: str) -> bool:
-    """Whether the metadata shows a complete replica of the partition on another active broker than `own`.
+    """Whether the metadata shows a complete replica of the partition on an active broker other than `own`.
 
     An inactive broker proves nothing. It may be this server under an earlier id, or its disk may be lost. A
     broker with the Raft node of this server proves nothing either.
@@ -56,8 +56,7 @@ class ReplicaFiles:
         return directory if partition_id is None else directory / str(partition_id)
 
     def clean_up(self, streams: Mapping[str, Stream], deleted: Collection[str]) -> list[PartitionKey]:
-        """Delete the directories of deleted streams. Returns the replicas that moved to other brokers and
-        left files.
+        """Delete the directories of deleted streams. Returns the moved replicas that still have files here.
 
         Arguments:
             streams: all streams by UUID.

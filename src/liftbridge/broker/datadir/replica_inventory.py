@@ -27,12 +27,12 @@ from liftbridge.util.durable_files import replace_file
 INVENTORY_FILE = "replicas"
 
 
-class Inventory:
-    """The replicas of `broker` in a data directory.
+class ReplicaInventory:
+    """The stored list of the replicas that have files in a data directory.
 
     Arguments:
-        streams: all streams, as this server knows them. If the stored list is lost, every replica with others
-            counts as one that had files. At worst a new, empty one is copied again.
+        streams: all streams known to this server. If the stored list is lost, every local replica of a
+            replicated partition is assumed to have had files. At worst a new, empty one is copied again.
 
     Attributes:
         lost: the replicas whose files are gone, with their replication factors.
@@ -45,15 +45,14 @@ class Inventory:
         stored = self._read()
         if stored is None:
             stored = {replica: count for replica, count in self._held(streams).items() if count > 1}
-            if not stored:  # of a new server, whose first replicas have had no files yet
+            if not stored:  # a new server: store an empty list, so that it does not count as lost
                 with suppress(OSError):
                     replace_file(self._file, b"")
         self._known = stored
         self.lost = {replica: count for replica, count in self._known.items() if self._is_missing(*replica)}
 
     def look(self, streams: Iterable[Stream]) -> bool:
-        """Store which replicas have files now. `streams` are all streams. Returns whether every replica has
-        files. Raises OSError."""
+        """Store which replicas of `streams` have files now. Returns whether all have. Raises OSError."""
         held = self._held(streams)
         found = {
             replica: count

@@ -18,42 +18,35 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-NAME = "reserve"
+RESERVE_FILE = "reserve"
 # An entry takes a few hundred bytes, and a file system allocates 4 KiB or more. This suffices for thousands.
 RESERVE_BYTES = 2 << 20
 STEP_BYTES = 64 << 10
 # The reserve grows only when this multiple of its size is free, so that it does not fill the disk itself.
-ROOM = 8
+MIN_FREE_FACTOR = 8
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 def write_with_reserve(data_dir: Path, write: Callable[[], None]) -> None:
-    """Call `write`. On a full disk, release a part of the reserve and call it again. Raises what `write`
-    raises."""
-    while (error := _attempt(write)) is not None:
-        if error.errno not in _FULL or not _release(data_dir):
-            raise error
-
-
-def _attempt(write: Callable[[], None]) -> OSError | None:
-    try:
-        write()
-    except OSError as error:
-        return error
-    return None
+    """Call `write`, releasing more of the reserve and retrying as long as it fails on a full disk."""
+    while True:
+        try:
+            return write()
+        except OSError as error:  # noqa: PERF203 (a retry loop)
+            if error.errno not in _FULL or not _release(data_dir):
+                raise
 
 
 def is_short(data_dir: Path, free: int) -> bool:
-    """Whether the reserve is too small and `free` bytes are enough to fill it. This queries the size of one
-    file."""
-    return free >= ROOM * RESERVE_BYTES and _size(data_dir) < RESERVE_BYTES
+    """Whether the reserve is too small and `free` bytes are enough to refill it."""
+    return free >= MIN_FREE_FACTOR * RESERVE_BYTES and _size(data_dir) < RESERVE_BYTES
 
 
 def fill(data_dir: Path) -> None:
     """Fill the reserve. Raises OSError."""
     size = _size(data_dir)
-    descriptor = os.open(data_dir / NAME, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(data_dir / RESERVE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         while size < RESERVE_BYTES:
             size += os.pwrite(descriptor, bytes(RESERVE_BYTES - size), size)
@@ -63,7 +56,7 @@ def fill(data_dir: Path) -> None:
 
 def _size(data_dir: Path) -> int:
     try:
-        return (data_dir / NAME).stat().st_size
+        return (data_dir / RESERVE_FILE).stat().st_size
     except OSError:
         return 0
 
@@ -74,7 +67,7 @@ def _release(data_dir: Path) -> bool:
     if not size:
         return False
     try:
-        os.truncate(data_dir / NAME, max(size - STEP_BYTES, 0))
+        os.truncate(data_dir / RESERVE_FILE, max(size - STEP_BYTES, 0))
     except OSError:
         return False
     return True

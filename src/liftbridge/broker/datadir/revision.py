@@ -1,11 +1,11 @@
 """Stores the revision of the data directory, and those of other servers.
 
-A revision is a number that only rises. If other servers remember a higher one, this directory is an older
-copy of itself (`core/metadata/revision.py`).
+A revision is a number that only increases. If another server remembers a higher one, this directory was
+restored from an outdated copy (`core/metadata/revision.py`).
 
 The file `revision` has a line for each known server, with its id and its revision. The first is this server.
 
-Invariant: a revision is on the disk before another server hears of it.
+Invariant: a revision is on disk before it is sent to another server.
 
 `rise` and `save` block. Use them in worker threads.
 """
@@ -22,7 +22,7 @@ from liftbridge.util.durable_files import replace_file
 
 REVISION_FILE = "revision"
 # The maximum number of servers that are remembered.
-_MOST = 4096
+_MAX_SERVERS = 4096
 
 
 class Revisions(Revision):
@@ -43,12 +43,12 @@ class Revisions(Revision):
     def remember(self, server_id: str, revision: int) -> None:
         """Remember the revision that another server has."""
         if revision > self._known.get(server_id, 0) and (
-            server_id in self._known or len(self._known) < _MOST
+            server_id in self._known or len(self._known) < _MAX_SERVERS
         ):
             self._known[server_id] = revision
 
     def keep(self, server_ids: Collection[str]) -> None:
-        """Forget all servers but these."""
+        """Forget the revisions of all servers except `server_ids`."""
         self._known = {each: revision for each, revision in self._known.items() if each in server_ids}
 
     def rise(self) -> None:
@@ -80,7 +80,7 @@ def server_id_in(data_dir: Path) -> str:
 
 
 def _read(file: Path) -> dict[str, int]:
-    """Return the stored revisions. A missing or unreadable file counts as that of an old copy."""
+    """Return the stored revisions. A missing or unreadable file is treated like an outdated copy."""
     try:
         lines = [line.split() for line in file.read_text().splitlines()]
         return {server_id: int(revision) for server_id, revision in lines}

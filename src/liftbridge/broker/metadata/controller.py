@@ -3,12 +3,11 @@
 The Raft leader is the controller of the cluster. It checks one operation at a time against the metadata,
 commits it through Raft (`raft_node.py`) and applies it. The other brokers apply the same operations a moment
 later. A client can send its request to any broker. That broker first catches up with all committed
-operations, then creates the operation from its own copy of the metadata, and forwards it to the controller
-(`controller_client.py`). The controller checks it again with `ClusterState.apply`. Subscribers on each
-broker are called for every applied operation.
+operations, then builds the operation from its own copy of the metadata and forwards it to the controller
+(`controller_client.py`), which checks it again. Subscribers on each broker are called for every applied
+operation.
 
-`Controller.change` has these steps in order. It also has the only loop, which tries again when the controller
-changes.
+`Controller.change` implements these steps and has the only retry loop, for changes of controller.
 
 Invariants:
 - An operation that the controller refuses never reaches the journal. The refusal is based on current
@@ -16,7 +15,7 @@ Invariants:
 - An operation is applied, and subscribers are called, only after it is committed and on this server's disk.
 - When a call returns, its change is applied on this server.
 - If a caller gives up, its operation may still take effect. The same holds if the controller is lost during
-  the call. The caller then gets an error that says so, unless the operation can be repeated safely.
+  the call. The caller then gets `OUTCOME_UNKNOWN_TEXT`, unless the operation can be retried safely.
 - After a journal error, it is unknown whether the last operation is on disk. No more operations are accepted
   until a restart, but the metadata stays readable.
 
@@ -33,9 +32,9 @@ import uuid
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import trio
 
@@ -44,16 +43,16 @@ from liftbridge.broker.metadata.controller_client import ControllerClient
 from liftbridge.broker.metadata.forwarding import (
     PROPOSE,
     READ,
-    Links,
+    BrokerLinks,
     answer,
     answer_not_controller,
     answer_refused,
     repeatable,
 )
 from liftbridge.broker.metadata.initial_journal import BootstrapError, CreateCluster, create_initial_journal
-from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered, read_entries
+from liftbridge.broker.metadata.journal import Journal, JournalError, RecoveredJournal, read_entries
 from liftbridge.broker.metadata.journal_format import snapshot_path
-from liftbridge.broker.metadata.raft_node import BusyError, NotLeadingError, RaftNode
+from liftbridge.broker.metadata.raft_node import NotLeadingError, RaftNode, TooManyWaitersError
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBroker
 from liftbridge.core.metadata.brokers import BrokerState
@@ -92,9 +91,9 @@ OUTCOME_UNKNOWN_TEXT = (
     "repeat it if it has not"
 )
 # How long a request waits for a controller.
-DECISION_SECONDS = 5.0
-# The pause between two attempts if the controller does not change.
-AGAIN_SECONDS = 0.1
+CONTROLLER_TIMEOUT = 5.0
+# The delay between two attempts if the controller does not change.
+RETRY_DELAY = 0.1
 # How many results of applied operations are kept for the brokers that forwarded them.
 OUTCOMES_KEPT = 4096
 
@@ -113,7 +112,7 @@ class ControllerStartError(Exception):
 
 
 class Controller:
-    """The metadata of the cluster and the operations on it. `start` creates it, and `close` ends it.
+    """The cluster's metadata and the operations that change it. Create it with `start`.
 
     Attributes:
         state: the metadata. Read only.
@@ -127,16 +126,16 @@ class Controller:
     def __init__(
         self,
         consensus: RaftNode,
-        metadata: _Metadata,
+        metadata: _MetadataStateMachine,
         *,
         broker: str,
         namespace: str,
         clock: Callable[[], int],
-        encryption_refusal: str = "",
-        dedup_window_ms: int = 0,
-        links: Links | None = None,
-        guarantees: Callable[[StreamSettings], Guarantees] = no_guarantees,
-        reaches: Callable[[str], bool] = lambda _: True,
+        encryption_refusal: str,
+        stream_defaults: StreamSettings | None,
+        links: BrokerLinks | None,
+        guarantees: Callable[[StreamSettings], Guarantees],
+        reaches: Callable[[str], bool],
     ) -> None:
         self.state = metadata.state
         self.broker = broker
@@ -149,8 +148,8 @@ class Controller:
         self._reaches = reaches
         self._clock = clock
         self._encryption_refusal = encryption_refusal
-        self._dedup_window_ms = dedup_window_ms
-        self._turn = trio.Lock()
+        self._stream_defaults = stream_defaults or StreamSettings()
+        self._lock = trio.Lock()
         self.prepare_upgrade: Callable[[int, str], Awaitable[None]] | None = None
 
     @classmethod
@@ -163,9 +162,9 @@ class Controller:
         clock: Callable[[], int],
         snapshot_entries: int = 8192,
         encryption_refusal: str = "",
-        dedup_window_ms: int = 0,
+        stream_defaults: StreamSettings | None = None,
         send: Callable[[Message], None] | None = None,
-        links: Links | None = None,
+        links: BrokerLinks | None = None,
         options: Options | None = None,
         guarantees: Callable[[StreamSettings], Guarantees] = no_guarantees,
         reaches: Callable[[str], bool] = lambda _: True,
@@ -177,9 +176,9 @@ class Controller:
             clock: returns ns since the epoch, for creation times.
             snapshot_entries: the maximum number of operations between two snapshots.
             encryption_refusal: why this server cannot encrypt streams. Empty when it can.
-            dedup_window_ms: the dedup window of new streams that ask for none.
-            send, links: send Raft messages, which may be lost, and requests to other members. None for a
-                server that is its own cluster.
+            stream_defaults: the defaults that new streams store (`stored_defaults`).
+            send, links: send Raft messages (unreliably) and requests to other members. None for a
+                single-server cluster.
             options: limits and timeouts of Raft.
             guarantees: returns the guarantees of a stream with the given settings, under this server's
                 configuration.
@@ -189,7 +188,7 @@ class Controller:
         """
         journal, recovered = await trio.to_thread.run_sync(_open, data, bootstrap)
         journal.snapshot_entries = snapshot_entries
-        metadata = _Metadata(journal.directory)
+        metadata = _MetadataStateMachine(journal.directory)
         try:
             consensus = RaftNode(
                 journal,
@@ -211,7 +210,7 @@ class Controller:
             namespace=namespace,
             clock=clock,
             encryption_refusal=encryption_refusal,
-            dedup_window_ms=dedup_window_ms,
+            stream_defaults=stream_defaults,
             links=links,
             guarantees=guarantees,
             reaches=reaches,
@@ -231,8 +230,8 @@ class Controller:
         """Call `subscriber(index, operation, outcome)` for every operation that is applied from now on. Call
         `restored()` when a snapshot has replaced the metadata.
 
-        The calls come in index order, before the proposer gets its result. A subscriber must neither block
-        nor raise. Operations from before are already in `state`.
+        Subscribers are called in index order, before the proposer gets its result, and must neither block nor
+        raise. Earlier operations are already reflected in `state`.
         """
         self._metadata.subscribers.append(subscriber)
         if restored is not None:
@@ -249,8 +248,9 @@ class Controller:
         return outcome
 
     async def change(self, decide: Decide | None, *, seconds: float | None = None) -> Outcome | None:
-        """Commit the operation that `decide` returns for the current metadata. No other operation of this
-        server comes in between. Returns None if `decide` returns None.
+        """Commit the operation that `decide` returns for the current metadata, or return None if it does.
+
+        No other operation of this server is committed between the decision and the commit.
 
         `decide` sees all operations that were committed before this call. It is not called again after it has
         returned an operation. Errors that it raises are passed on. Otherwise this returns and raises as
@@ -259,9 +259,9 @@ class Controller:
 
         Arguments:
             decide: None commits nothing, and only makes `state` current.
-            seconds: how long to wait for a controller. None means `DECISION_SECONDS`.
+            seconds: how long to wait for a controller. None means `CONTROLLER_TIMEOUT`.
         """
-        deadline = trio.current_time() + (DECISION_SECONDS if seconds is None else seconds)
+        deadline = trio.current_time() + (CONTROLLER_TIMEOUT if seconds is None else seconds)
         operation: Operation | None = None
         begun: Operation | None = None  # the operation, if an earlier attempt may have committed it
         since = 0  # the last index that was applied before the first attempt
@@ -275,7 +275,7 @@ class Controller:
                     return None
                 # Only the controller processes one operation at a time. Other brokers forward theirs
                 # concurrently.
-                async with self._turn if leads else nullcontext():
+                async with self._lock if leads else nullcontext():
                     if leads and not self.is_leader:
                         continue  # the controller has changed during the wait for the lock
                     if operation is None:
@@ -288,7 +288,7 @@ class Controller:
                         return (await self._commit(operation)).take()
                 if needs_upgrade:
                     await self.require_level(level_of(operation), "this")
-                    deadline = max(deadline, trio.current_time() + DECISION_SECONDS)
+                    deadline = max(deadline, trio.current_time() + CONTROLLER_TIMEOUT)
                     continue
                 # The controller commits the operation. Wait until it is applied here too.
                 with trio.CancelScope(deadline=deadline):
@@ -312,9 +312,8 @@ class Controller:
                 if outcome is None:
                     raise
                 return outcome
-            # Wait for another controller, or for a short time, because an unreachable broker may become
-            # reachable.
-            pause = trio.move_on_at(min(deadline, trio.current_time() + AGAIN_SECONDS))
+            # Retry when the controller changes, or after a short delay in case it was only unreachable.
+            pause = trio.move_on_at(min(deadline, trio.current_time() + RETRY_DELAY))
             with pause, suppress(NotLeadingError):
                 await self.consensus.wait_role_change(role)
             if trio.current_time() >= deadline:
@@ -322,7 +321,7 @@ class Controller:
         raise MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
 
     def _needs_upgrade(self, operation: Operation) -> bool:
-        """Whether all brokers support an operation, but the release before them does not."""
+        """Whether all brokers support an operation, but using it would rule out a rollback."""
         if isinstance(operation, FinishUpgrade) or self.state.permits(operation):
             return False
         return level_of(operation) <= supported_level(self.state.brokers.values())
@@ -346,11 +345,11 @@ class Controller:
         await self.propose(FinishUpgrade(target))
 
     async def _decide(self, decide: Decide, deadline: float = math.inf) -> Operation | None:
-        """Return what `decide` returns for the current metadata. Raises MetadataError, NotLeadingError.
+        """Call `decide` on the current metadata and return its result. Raises MetadataError, NotLeadingError.
 
-        The controller asks a majority only before a refusal or a None. Another broker may be the controller
-        by now, and may have changed what this one would refuse an operation for. A successful operation needs
-        no such check, because a deposed leader cannot commit anything.
+        The controller confirms its leadership with a majority only before it refuses or returns None, because
+        a deposed controller could be deciding on stale metadata. An operation needs no such check, because a
+        deposed controller cannot commit it.
         """
         if self.is_leader:
             with suppress(MetadataError):
@@ -358,13 +357,15 @@ class Controller:
                     return operation
         await self._catch_up(deadline)
         if (operation := decide(self.state)) is not None:
-            # An older controller cannot check this. It would skip the fields that it does not know.
+            # An older controller cannot check the feature level: it would skip fields that it does not know.
             check_level(operation, self.state.feature_level, self.state.brokers.values())
         return operation
 
     async def _catch_up(self, deadline: float) -> None:
-        """Apply all operations that were committed before this call. Raises NotLeadingError. Raises
-        MetadataError for a refusal, and when this takes too long."""
+        """Apply all operations that were committed before this call.
+
+        Raises NotLeadingError, and MetadataError on a refusal or at the deadline.
+        """
         with trio.CancelScope(deadline=deadline):
             index = await (self._read_index() if self.is_leader else self._client.ask(READ, b""))
             await self.consensus.wait_applied(index)
@@ -372,20 +373,21 @@ class Controller:
         raise _no_leader()
 
     async def _read_index(self) -> int:
-        """Return the index that a broker has to apply to know everything that was committed before this call.
-        Only the controller can tell. Raises NotLeadingError, MetadataError."""
+        """Return the Raft read index, which covers everything committed before this call.
+
+        Call it only on the controller. Raises NotLeadingError, MetadataError.
+        """
         if self.consensus.alone:
             return self.consensus.applied
         try:
             return await self.consensus.read_index()
-        except BusyError as error:
+        except TooManyWaitersError as error:
             raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
 
-    async def _commit(self, operation: Operation) -> _Applied:
-        """Check an operation and commit it.
+    async def _commit(self, operation: Operation) -> _AppliedOperation:
+        """Check and commit an operation. Raises MetadataError, NotLeadingError.
 
-        The caller holds the lock and knows that this server is the controller. Raises MetadataError,
-        NotLeadingError.
+        The caller must hold the lock, and this server must be the controller.
         """
 
         def checked(state: ClusterState) -> Operation:
@@ -395,16 +397,16 @@ class Controller:
         await self._decide(checked)
         try:
             applied = await self.consensus.propose(operation.encode())
-        except BusyError as error:
+        except TooManyWaitersError as error:
             raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
         except JournalError as error:
             # The text is complete, and a traceback would not help the operator.
             logger.error("a metadata operation was not stored: %s", error)  # noqa: TRY400
             raise MetadataError(MetadataCode.INTERNAL, str(error)) from error
-        assert isinstance(applied, _Applied), applied
+        assert isinstance(applied, _AppliedOperation), applied
         return applied
 
-    async def refresh(self, seconds: float = DECISION_SECONDS) -> None:
+    async def refresh(self, seconds: float = CONTROLLER_TIMEOUT) -> None:
         """Apply all operations that were committed before this call, so that `state` is current.
 
         Raises MetadataError when the controller does not answer within `seconds`.
@@ -412,7 +414,7 @@ class Controller:
         await self.change(None, seconds=seconds)
 
     async def register(self, operation: RegisterBroker) -> None:
-        """Register a broker. The broker may be this one, which may not know the controller yet.
+        """Register a broker, which may be this one before it knows the controller.
 
         On return the registration is committed, but this server may still have to apply it. Raises
         MetadataError.
@@ -426,7 +428,7 @@ class Controller:
             raise _no_leader() from None
 
     async def ask_leader(self, kind: str, payload: bytes) -> None:
-        """Send a repeatable request to the controller once. On return its effects are applied here.
+        """Send an idempotent request to the controller, once. On return its effects are applied here.
 
         Raises MetadataError for a refusal. Its code is INTERNAL when there is no controller.
         """
@@ -436,7 +438,7 @@ class Controller:
             raise _no_leader() from None
 
     async def answer_register(self, payload: bytes) -> bytes:
-        """Answer a new broker that wants to be registered."""
+        """Handle a new broker's registration request."""
         try:
             await self.propose(_registration(payload))
         except OperationError as error:
@@ -446,10 +448,10 @@ class Controller:
         return answer(self.consensus.applied)
 
     async def answer_propose(self, payload: bytes) -> bytes:
-        """Answer another broker that forwards an operation."""
+        """Handle an operation that another broker forwards to the controller."""
         try:
             operation = operations.decode(payload)
-            async with self._turn:
+            async with self._lock:
                 if not self.is_leader:
                     return answer_not_controller()
                 applied = await self._commit(operation)
@@ -465,7 +467,7 @@ class Controller:
         return answer(applied.index)
 
     async def answer_read(self, payload: bytes) -> bytes:
-        """Answer another broker that asks for the index of the last committed operation."""
+        """Handle another broker's request for the read index."""
         del payload  # the request has no content
         try:
             if not self.is_leader:
@@ -492,9 +494,9 @@ class Controller:
     ) -> Stream:
         """Create a stream for a client.
 
-        `stream_id` is a UUID that no stream has had; None for a random one. The other arguments are the
-        fields of CreateStreamRequest, 0 or empty if not set. Returns the stream. Raises MetadataError:
-        INVALID_ARGUMENT, FAILED_PRECONDITION, ALREADY_EXISTS, INTERNAL. With `mirror`, the stream is one.
+        `stream_id` is a UUID that no stream has had, or None for a random one. `mirror` makes the stream a
+        mirror. The other arguments are the fields of CreateStreamRequest, 0 or empty if unset. Raises
+        MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, ALREADY_EXISTS, INTERNAL.
         """
         settings = settings or StreamSettings()
         partitions = self.check_creation(
@@ -519,12 +521,10 @@ class Controller:
                 more_subjects=more_subjects,
             )
             operation = replace(operation, mirror=mirror)
-            # The stream stores these defaults, because for earlier streams no value means off.
-            defaults: dict[str, Any] = {
-                "dedup_window_ms": self._dedup_window_ms,
-                "nats_zero_suffix": partitions > 1 and not is_copy,
-            }
-            for setting, value in defaults.items():
+            defaults = self._stream_defaults
+            if partitions == 1 or is_copy:
+                defaults = replace(defaults, nats_zero_suffix=None)
+            for setting, value in defaults.given().items():
                 if value and getattr(settings, setting) is None:
                     complete = replace(operation, settings=replace(operation.settings, **{setting: value}))
                     operation = complete if state.permits(complete) else operation
@@ -639,8 +639,10 @@ class Controller:
         return _stream(await self.change(deletion))
 
     async def operations_after(self, index: int, last: int) -> list[tuple[int, Operation | None]]:
-        """Return the available operations after `after`, up to `last`, with their indices. An entry that is
-        not an operation is None.
+        """Return the operations after `index` and up to `last` that the journal still has, with their
+        indices.
+
+        Raft entries that are not operations appear as None.
 
         Raises OSError when the journal cannot be read.
         """
@@ -652,26 +654,24 @@ class Controller:
         ]
 
     def keep_operations_after(self, index: int) -> None:
-        """Keep the operations after `index` in the journal within its limits, even if a snapshot contains
-        them."""
+        """Keep the operations after `index` in the journal, within its limits, even after a snapshot."""
         self.consensus.journal.keep_after = index
 
     async def close(self) -> None:
-        """Wait for the running operation and close the journal. Later operations fail, because there is no
-        controller."""
+        """Wait for the running operation and close the journal. Later operations fail."""
         with trio.CancelScope(shield=True):
-            async with self._turn:
+            async with self._lock:
                 self._closed = True
                 await self.consensus.close()
 
 
-class _Applied:
+@dataclass(slots=True)
+class _AppliedOperation:
     """An applied operation with its result."""
 
-    __slots__ = ("index", "operation", "outcome")
-
-    def __init__(self, index: int, operation: Operation, outcome: Outcome | MetadataError) -> None:
-        self.index, self.operation, self.outcome = index, operation, outcome
+    index: int
+    operation: Operation
+    outcome: Outcome | MetadataError
 
     def take(self) -> Outcome:
         """Return the result. Raises the MetadataError of a refused operation."""
@@ -680,7 +680,7 @@ class _Applied:
         return self.outcome
 
 
-class _Metadata:
+class _MetadataStateMachine:
     """The metadata as the replicated state machine.
 
     Attributes:
@@ -695,14 +695,14 @@ class _Metadata:
         self.restored: list[Callable[[], None]] = []
         self.replay_seconds = 0.0
         self._directory = directory
-        self._recent: OrderedDict[int, _Applied] = OrderedDict()
+        self._recent: OrderedDict[int, _AppliedOperation] = OrderedDict()
         self._snapshot_level = 0  # the feature level of the latest snapshot
         self._complete_after = 0  # `_recent` has all operations after this index
 
     def outcome_at(self, index: int) -> Outcome:
         """Return the result of a recently applied operation by its index. Raises MetadataError."""
         applied = self._recent.get(index)
-        if applied is None:  # it was part of a snapshot, or too many followed
+        if applied is None:  # it arrived in a snapshot, or has been evicted
             raise MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
         return applied.take()
 
@@ -718,7 +718,7 @@ class _Metadata:
             raise MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
         return None
 
-    def apply(self, index: int, data: bytes) -> _Applied:
+    def apply(self, index: int, data: bytes) -> _AppliedOperation:
         """Apply an operation.
 
         Raises ControllerStartError when another version wrote an operation that this one does not know.
@@ -739,14 +739,17 @@ class _Metadata:
         if not isinstance(outcome, MetadataError):
             for subscriber in self.subscribers:
                 subscriber(index, operation, outcome)
-        applied = self._recent[index] = _Applied(index, operation, outcome)
+        applied = self._recent[index] = _AppliedOperation(index, operation, outcome)
         if len(self._recent) > OUTCOMES_KEPT:
             self._complete_after, _ = self._recent.popitem(last=False)
         return applied
 
     def needs_snapshot(self) -> bool:
-        """Whether the level in effect has yet to be stored in a snapshot, where it makes a release that does
-        not support it exit before it opens a log. Higher levels have `datadir/format_version.py` for that."""
+        """Whether the current feature level has yet to be stored in a snapshot.
+
+        An older release that finds the level there exits before it opens a log. From EXPLICIT_UPGRADE_LEVEL
+        on, `datadir/format_version.py` serves that purpose.
+        """
         return self._snapshot_level < self.state.feature_level < EXPLICIT_UPGRADE_LEVEL
 
     def snapshot(self) -> bytes:
@@ -802,7 +805,7 @@ def _stream(outcome: Outcome | None) -> Stream:
     return outcome
 
 
-def _open(data: DataDirectory, bootstrap: bool) -> tuple[Journal, Recovered]:
+def _open(data: DataDirectory, bootstrap: bool) -> tuple[Journal, RecoveredJournal]:
     """Open the journal of the data directory, or create one."""
     directory = data.path / METADATA_DIRECTORY
     try:

@@ -1,10 +1,10 @@
 """Sends requests to the controller when it is another broker.
 
-An answer is lost when its connection is. It is then unknown whether a proposed operation was committed. All
-other requests can be repeated.
+If the connection is lost before the response arrives, it is unknown whether a proposed operation was
+committed. All other requests can be retried.
 
-The errors are those of the Raft node of this server, so `Controller.change` handles both cases alike. This
-module repeats nothing.
+This module does not retry. It raises the same errors as the local Raft node, so `Controller.change` handles a
+local and a remote controller alike.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from collections.abc import Awaitable
 from liftbridge.broker.metadata.forwarding import (
     PROPOSE,
     REGISTER,
-    AnswerError,
-    Links,
+    BrokerLinks,
+    InvalidResponseError,
     LostError,
     NotControllerError,
     UnreachableError,
@@ -29,21 +29,17 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 class ControllerClient:
     """Sends requests to the controller.
 
-    Each method returns the index of a log entry. When this server has applied that entry, it has the effects
-    of the request. Each method raises MetadataError for a refusal, and NotLeadingError when no controller has
-    answered.
+    Each method returns the index of a log entry; once this server has applied that entry, it reflects the
+    request. Each raises MetadataError for a refusal, and NotLeadingError if no controller has responded.
+    `links` is None for a single-server cluster.
     """
 
-    def __init__(self, consensus: RaftNode, links: Links | None) -> None:
-        """Arguments:
-        consensus: knows which node is the controller.
-        links: the connections to other brokers. None for a server that is its own cluster."""
+    def __init__(self, consensus: RaftNode, links: BrokerLinks | None) -> None:
         self._consensus = consensus
         self._links = links
 
     async def ask(self, kind: str, payload: bytes) -> int:
-        """Send a request of any kind. `NotLeadingError.begun` says whether a proposed operation may have been
-        committed without an answer."""
+        """Send a request. On failure, `NotLeadingError.begun` is set if an operation may have committed."""
         leader = self._consensus.core.leader
         if self._links is None or leader is None or leader == self._consensus.core.node_id:
             raise NotLeadingError
@@ -57,13 +53,12 @@ class ControllerClient:
 
 
 async def _index(answer: Awaitable[bytes], *, changes: bool) -> int:
-    """Return the index in an answer. `changes`: whether a request without an answer must not simply be
-    repeated."""
+    """Await a response and return its index. `changes` is true if the request is not safe to retry."""
     try:
         return decode_answer(await answer)
     except (UnreachableError, NotControllerError):
         raise NotLeadingError from None
     except LostError:
         raise NotLeadingError(begun=changes) from None
-    except AnswerError as error:
+    except InvalidResponseError as error:
         raise MetadataError(MetadataCode.INTERNAL, str(error)) from error

@@ -1,14 +1,14 @@
 """The messages with which a broker asks the controller to change or confirm the metadata.
 
-There are two requests: commit an operation, and return the index up to which the log is committed. The answer
-to both is the index of a log entry. The asking broker waits until it has applied that entry, so its clients
-see the effects of their requests. A refusal is returned as an error code and a text. A third request is for a
-new broker that does not know the controller: any broker forwards its registration.
+There are two main requests: commit an operation, and return the commit index. The response to both is the
+index of a log entry. The requesting broker waits until it has applied that entry, so its clients see the
+effects of their requests. A refusal is returned as an error code and a message. A third request registers a
+new broker that does not know the controller yet; any broker forwards it.
 
-If no answer arrives, the operation may have been committed. A broker repeats an operation only if a second
-execution is harmless. That is the case if it has the same effect as one execution. It is also the case if the
-second one is refused and no two operations are equal, because then the applied operations show whether the
-first one succeeded. All operations of clients on streams have this property.
+If no response arrives, the operation may have been committed, so a broker retries it only if a second
+execution is harmless. That holds for idempotent operations. It also holds for unique operations whose second
+execution is refused, because the applied operations then show whether the first one succeeded. All client
+operations on streams are of one of these two kinds.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _REPEATABLE = (
 
 
 class NoAnswerError(Exception):
-    """A broker has not answered a request."""
+    """A request to another broker got no response."""
 
 
 class UnreachableError(NoAnswerError):
@@ -70,61 +70,57 @@ class LostError(NoAnswerError):
     """The connection was lost before the answer arrived. The broker may have carried out the request."""
 
 
-class AnswerError(Exception):
-    """The answer is not readable. Another version may have sent it."""
+class InvalidResponseError(Exception):
+    """The controller's response cannot be decoded. It may run a different version."""
 
 
 class NotControllerError(Exception):
     """The broker is not the controller, and has ignored the request."""
 
 
-class Links(Protocol):
+class BrokerLinks(Protocol):
     """The connections to other brokers."""
 
     async def ask(self, node: NodeId, kind: str, payload: bytes) -> bytes:
-        """Send a request to the broker with a Raft node, and return its answer. Raises
-        NoAnswerError."""
+        """Send a request to the broker of a Raft node and return its response. Raises NoAnswerError."""
 
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:
-        """Send a request to any connected broker, and return its answer. Raises
-        NoAnswerError."""
+        """Send a request to any connected broker and return its response. Raises NoAnswerError."""
 
 
 def repeatable(operation: Operation) -> bool:
-    """Whether an operation may be repeated when its result is unknown."""
+    """Whether an operation may be retried when its outcome is unknown."""
     return isinstance(operation, _REPEATABLE)
 
 
 def answer(index: int) -> bytes:
-    """Encode the answer that names the log entry to wait for."""
+    """Encode a successful response with the index of the log entry to wait for."""
     return internal_pb2.MetadataAnswer(index=index).SerializeToString()
 
 
 def answer_refused(error: MetadataError) -> bytes:
-    """Encode the answer that refuses a request."""
+    """Encode a response that refuses the request."""
     return internal_pb2.MetadataAnswer(code=error.code.value, text=error.text).SerializeToString()
 
 
 def answer_not_controller() -> bytes:
-    """Encode the answer of a broker that is not the controller."""
+    """Encode the response of a broker that is not the controller."""
     return internal_pb2.MetadataAnswer(not_controller=True).SerializeToString()
 
 
 def decode_answer(data: bytes) -> int:
-    """Return the index in an answer.
-
-    Raises MetadataError for a refusal, NotControllerError and AnswerError.
-    """
+    """Return the index in a response. Raises MetadataError (a refusal), NotControllerError,
+    InvalidResponseError."""
     message = internal_pb2.MetadataAnswer()
     try:
         message.ParseFromString(data)
         code = MetadataCode(message.code) if message.code else None
     except (DecodeError, ValueError) as error:
-        raise AnswerError(f"the answer of the controller is not readable: {error}") from error
+        raise InvalidResponseError(f"the answer of the controller is not readable: {error}") from error
     if code is not None:
         raise MetadataError(code, message.text)
     if message.not_controller:
         raise NotControllerError
     if not message.index:
-        raise AnswerError("the answer of the controller is empty")
+        raise InvalidResponseError("the answer of the controller is empty")
     return message.index

@@ -1,14 +1,14 @@
 """Creates the first metadata journal of a server, for a new cluster or one that it joins.
 
-An outdated journal can be replaced (`replace_journal`). The server then becomes another
-Raft node: nobody knows for whom the old one has voted, and what it has confirmed. It joins its cluster again
-and gets the metadata from the other servers. The old files stay beside the new ones.
+An outdated journal can be replaced (`replace_journal`). The server then becomes a new Raft node, because the
+votes and acknowledgments of the old node are unknown. It rejoins its cluster and gets the metadata from the
+other servers. The old files are kept beside the new ones.
 
 Invariants:
-- The journal exists before the data directory is marked as belonging to the cluster. A directory that is
-  marked but has no journal has lost it, and is never taken for a new one.
-- The file `refill` exists from before such a journal is created until the server has registered. So the other
-  servers learn that the replicas here may lack something, whatever ends the process in between.
+- The journal exists before the data directory is marked as belonging to the cluster. A marked directory
+  without a journal has lost it, and is never mistaken for a new one.
+- The file `refill` exists from before the journal of a joining server is created until the server has
+  registered. The cluster therefore learns that the local replicas may be incomplete, even after a crash.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class BootstrapError(Exception):
 
 @dataclass(frozen=True)
 class CreateCluster:
-    """Create a cluster. It gets a new id if `cluster_id` is None."""
+    """The bootstrap decision to create a cluster. It gets a new id if `cluster_id` is None."""
 
     cluster_id: uuid.UUID | None = None
 
 
 @dataclass(frozen=True)
 class JoinCluster:
-    """Join the cluster that `servers` belong to."""
+    """The bootstrap decision to join the cluster that `servers` belong to."""
 
     cluster_id: uuid.UUID
     servers: tuple[str, ...]
@@ -88,9 +88,9 @@ def create_initial_journal(data: DataDirectory, decision: CreateCluster | JoinCl
 
 
 def replace_journal(data: DataDirectory, reason: str) -> Path:
-    """Begin a journal as another node of the same cluster, in the place of the present one. This blocks.
+    """Replace the journal with an empty one for a new Raft node of the same cluster. This blocks.
 
-    `reason` says why, for people. Returns where the old files are. Raises BootstrapError.
+    `reason` is shown in later log messages. Returns the directory of the old files. Raises BootstrapError.
     """
     assert data.cluster_id is not None, "only a member has a journal to replace"
     present, new = data.path / METADATA_DIRECTORY, data.path / _NEW_DIRECTORY
@@ -121,7 +121,7 @@ def finish_replacement(data: DataDirectory) -> None:
 
 
 def expected_refill(data: DataDirectory) -> str:
-    """Return why the replicas here may lack something that the cluster does not know of yet, or ""."""
+    """Return why the local replicas may be incomplete without the cluster knowing it yet, or ""."""
     try:
         return (data.path / REFILL_FILE).read_text(errors="replace") or "its data directory was replaced"
     except FileNotFoundError:
@@ -129,7 +129,7 @@ def expected_refill(data: DataDirectory) -> str:
 
 
 def refill_known(data: DataDirectory) -> None:
-    """The cluster knows that the replicas here may lack something. This blocks. Raises OSError."""
+    """Remove the `refill` marker once the cluster has been notified. This blocks. Raises OSError."""
     (data.path / REFILL_FILE).unlink(missing_ok=True)
     sync_directory(data.path)
 

@@ -2,8 +2,8 @@
 
 `journal_format.py` defines the content of the files. `journal_recovery.py` reads them after a crash.
 
-Both kinds of file are synced before they are renamed into place, so a header is never incomplete. The first
-record of a journal, with the hard state and the entries after the base, exists as soon as the file does.
+Journals and snapshots are synced before they are renamed into place, so a header is never incomplete. The
+first record of a journal, with the hard state and the entries after the base, is written with the header.
 
 A snapshot has three steps: create a new journal, store the snapshot of the same index, and delete the files
 that are older than the previous snapshot. Two snapshots are kept, with the journals since the older one, so
@@ -13,8 +13,7 @@ has no journal of the same index, that journal was lost.
 Invariants:
 - `save` returns when everything is on disk. Indices are consecutive. An entry with an existing index replaces
   that entry, and removes all entries after it.
-- After a crash, the journal has the data of every finished call, and of the interrupted call all data or
-  none.
+- After a crash, the journal has the data of every completed call. An interrupted call is all or nothing.
 - A snapshot from the leader (`install`) is stored before the journal that follows it is used. A crash in
   between leaves the old log.
 - A sync error is final. The record may or may not be on disk, and a later successful sync would prove
@@ -71,7 +70,7 @@ __all__ = [
     "JournalDamagedError",
     "JournalError",
     "JournalIncompleteError",
-    "Recovered",
+    "RecoveredJournal",
     "read_entries",
 ]
 
@@ -81,7 +80,7 @@ KEPT_JOURNALS = 8
 
 
 @dataclass(frozen=True)
-class Recovered:
+class RecoveredJournal:
     """The content of a journal when it was opened.
 
     Attributes:
@@ -104,10 +103,10 @@ class Journal:
             node.
         snapshot_entries: the number of entries after which a snapshot is due.
         snapshot_bytes: the journal size after which a snapshot is due.
-        failed: why nothing can be stored any more. None while the journal works.
+        failed: the fatal error that prevents further writes. None while the journal works.
         base: the index of the entry before the first one of the latest journal.
-        keep_after: `read_entries` needs all entries after this index. None for no such need. At most
-            KEPT_JOURNALS journals are kept for it beyond those that recovery needs.
+        keep_after: entries after this index are kept for `read_entries`, if set. At most KEPT_JOURNALS
+            journals are kept for this purpose beyond those that recovery needs.
     """
 
     directory: Path
@@ -160,7 +159,7 @@ class Journal:
         return journal
 
     @classmethod
-    def open(cls, directory: Path, *, hook: StepHook = no_hook) -> tuple[Journal, Recovered]:
+    def open(cls, directory: Path, *, hook: StepHook = no_hook) -> tuple[Journal, RecoveredJournal]:
         """Open the journal of a directory and read its content.
 
         Temporary files of an interrupted write are removed. Raises JournalError when there is no journal, or
@@ -189,9 +188,9 @@ class Journal:
             _hook=hook,
         )
         journal._attach(journal_path(directory, found.base), found.end)
-        # A killed process may have left records in the page cache. They count as stored from here on.
+        # A killed process may have left records only in the page cache. Sync them before relying on them.
         sync_file(journal._descriptor)
-        return journal, Recovered(found.hard_state, found.snapshot, found.entries)
+        return journal, RecoveredJournal(found.hard_state, found.snapshot, found.entries)
 
     @property
     def last_index(self) -> int:
@@ -278,7 +277,7 @@ class Journal:
             if contiguous:
                 raise JournalError(text) from error
             # The new journal follows a missing snapshot, so later entries would be lost with it.
-            raise self._fail("be begun behind a snapshot", error) from error
+            raise self._fail("be started after a snapshot", error) from error
         self._delete_before(self._snapshot_index)
         self._snapshot_index = index
 
@@ -297,8 +296,8 @@ class Journal:
             # If the new file exists and the old one still grows, the next start would find entries that
             # contradict the newer journal.
             if path.exists():
-                raise self._fail("be begun anew", error) from error
-            raise JournalError(f"no new journal could be begun in {self.directory}: {error}") from error
+                raise self._fail("be rotated", error) from error
+            raise JournalError(f"no new journal could be created in {self.directory}: {error}") from error
         try:
             self._attach(path, len(data))
         except OSError as error:
@@ -337,7 +336,7 @@ class Journal:
             os.ftruncate(self._descriptor, self._end)
             sync_file(self._descriptor)
         except OSError:
-            raise self._fail("be written, nor cut back", error) from error
+            raise self._fail("be written or truncated", error) from error
 
     def _fail(self, action: str, error: OSError) -> JournalError:
         self.failed = (
@@ -347,8 +346,7 @@ class Journal:
         return JournalError(self.failed)
 
     def _delete_before(self, index: int) -> None:
-        """Delete files that recovery from the snapshot at `index` does not need. 0 means that there is no
-        snapshot.
+        """Delete the files that recovery from the snapshot at `index` does not need; 0 means no snapshot.
 
         Errors are harmless, because recovery ignores files that are too old.
         """
@@ -391,8 +389,8 @@ def _payloads(hard_state: HardState | None, entries: Sequence[Entry]) -> Iterato
         taken = ITEM_BYTES + len(entry.data)
         if taken > MAX_PAYLOAD_BYTES // 2:
             raise JournalError(
-                f"the operation takes {len(entry.data)} bytes, more than the {MAX_PAYLOAD_BYTES // 2} that "
-                "one may; ask for fewer partitions"
+                f"the operation takes {len(entry.data)} bytes, more than the limit of "
+                f"{MAX_PAYLOAD_BYTES // 2}; ask for fewer partitions"
             )
         if size + taken > MAX_PAYLOAD_BYTES // 2:
             yield encode_items(hard_state, group)

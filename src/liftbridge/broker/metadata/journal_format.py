@@ -84,12 +84,12 @@ class JournalIncompleteError(JournalError):
 
 
 class JournalDamagedError(JournalError):
-    """The content of a file is not what was written. `position` is the damaged one, in bytes."""
+    """A journal or snapshot file is corrupt. `position` is the byte offset of the damage."""
 
     def __init__(self, path: Path, position: int, reason: str) -> None:
         super().__init__(
             f"{path} is damaged at byte {position}: {reason}. Nothing was changed; restore the directory "
-            f"{path.parent} from a copy, or move it away to look at it"
+            f"{path.parent} from a copy, or move it away to inspect it"
         )
         self.path = path
         self.position = position
@@ -193,8 +193,7 @@ def encode_items(hard_state: HardState | None, entries: Sequence[Entry]) -> byte
 
 
 def decode_items(payload: bytes) -> Iterator[HardState | Entry]:
-    """Yield the content of a record in order. Raises ValueError for an unknown format. The checksum was
-    valid, so another version wrote it."""
+    """Yield the items of a record. Raises ValueError for an unknown format, as written by another version."""
     position = 0
     while position < len(payload):
         if position + _ITEM.size > len(payload):
@@ -224,8 +223,7 @@ def encode_record(sequence: int, payload: bytes) -> bytes:
 
 
 def parse_record(data: bytes, position: int, sequence: int) -> tuple[bytes | None, str]:
-    """Return the payload of the record at a position. Returns None and the reason if there is no valid record
-    with that sequence number."""
+    """Return (payload, "") for the record at `position`, or (None, reason) if it is invalid."""
     header = _parse_header(data, position)
     if header is None:
         return None, "there is no record header"
@@ -243,12 +241,12 @@ def parse_record(data: bytes, position: int, sequence: int) -> tuple[bytes | Non
 
 
 def record_bytes(payload: bytes) -> int:
-    """Return the size in the file of the record with a payload."""
+    """Return the size on disk of the record that holds `payload`."""
     return _sectors(_RECORD_BYTES + len(payload)) * SECTOR
 
 
 def is_unfinished(data: bytes, position: int) -> bool:
-    """Whether the invalid record at a position is an incomplete write before a crash.
+    """Whether the invalid record at `position` is a torn write from a crash, as opposed to corruption.
 
     That is the case when no valid record follows and data is missing: the file ends within the record, or one
     of its sectors was never written and contains zeros.
@@ -266,8 +264,7 @@ def is_unfinished(data: bytes, position: int) -> bool:
 
 
 def _parse_header(data: bytes, position: int) -> tuple[int, int] | None:
-    """Return the payload length and sequence number of the record at a position, or None without a record
-    header."""
+    """Return the payload length and sequence number of the record at `position`, or None if it is invalid."""
     if position + _RECORD_BYTES > len(data):
         return None
     magic, length, sequence = _RECORD_HEADER.unpack_from(data, position)
@@ -283,7 +280,7 @@ def _check_version(path: Path, data: bytes, magic: bytes, kind: str, size: int) 
         raise JournalDamagedError(path, 0, f"{kind} of {len(data)} bytes has no header")
     stored_magic, version, _ = _START.unpack_from(data)
     if stored_magic != magic:
-        raise JournalDamagedError(path, 0, f"it does not begin as {kind} does")
+        raise JournalDamagedError(path, 0, f"it lacks the magic number of {kind}")
     if version != VERSION:
         raise JournalError(
             f"{path} has format version {version}, this version of liftbridge knows {VERSION}; start the "

@@ -1,4 +1,4 @@
-"""Reads the journal files of a directory, whatever ended the process that wrote them.
+"""Recovers the metadata journal from its files after a clean stop or a crash.
 
 Recovery loads the latest valid snapshot, and all journals from the one with the same index on. Each entry in
 a journal either follows its predecessor or replaces existing entries. If the first entry of a record has an
@@ -180,11 +180,11 @@ class Recovery:
         first = parse_record(data, SECTOR, 1)[0]
         if not newest or (first is not None and len(data) > SECTOR + record_bytes(first)):
             raise JournalIncompleteError(
-                f"{path} follows a snapshot that is not there, and what is before it ends with entry "
+                f"{path} follows a snapshot that is not there, and the earlier files end with entry "
                 f"{self.last_index} of term {self.term_at(self.last_index)}; restore the directory from a "
                 "copy"
             )
-        logger.warning("%s: begun for a snapshot that never arrived whole; removed", path)
+        logger.warning("%s: created for a snapshot that never arrived whole; removed", path)
         path.unlink()
         sync_directory(self.directory)
 

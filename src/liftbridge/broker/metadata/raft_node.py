@@ -1,26 +1,24 @@
-"""The Raft node of this server. It connects the pure Raft core (`liftbridge.core.raft`) with the journal and
-the metadata.
+"""The Raft node of this server, which connects the pure Raft core with the journal and the metadata.
 
-After each change to the core, the caller calls `drain`. It writes to the journal, informs the core, sends the
+Every change to the core is followed by `drain`, which writes to the journal, informs the core, sends the
 messages that had to wait for the disk, applies committed entries, and takes snapshots. One task drains at a
-time, and the next one stores everything that has accumulated in a single write. A server that is its own
-cluster therefore needs neither a task nor messages: the task that proposes an operation also stores it. With
-other members, `run` advances the clock and drains for received messages. Messages that need not wait for the
-disk are sent at once.
+time, and the next one stores everything that has accumulated in a single write. A single-server cluster
+therefore needs no background task: the task that proposes an operation also stores it. With other members,
+`run` advances the clock and drains after received messages. Messages that need not wait for the disk are sent
+at once.
 
-A start applies all entries after the last snapshot again. The next snapshot is therefore due when that would
-take long, not after a fixed number of entries. One operation may reassign thousands of partitions, while
-another one costs nothing.
+Startup replays all entries after the last snapshot. A snapshot is therefore also due when that replay would
+take long, regardless of the number of entries: one operation may reassign thousands of partitions, while
+another costs almost nothing.
 
 Invariants:
 - Data is stored in the order that the core requires. `persisted` is called only when it is on disk.
 - An entry is on this server's disk before it is applied. One task applies entries in log order.
-- On a server that is its own cluster, an operation in the journal is also applied. That section is shielded
-  from cancellation.
-- After a refused write, the journal is unchanged. The core restarts from it, and waiting callers get the
-  error. After a final disk error, nothing is stored until the next start. The applied metadata stays
-  readable.
-- Every caller that waits for an entry or an answer gets a result or an error. The number of waiting callers
+- In a single-server cluster, an operation that reaches the journal is also applied, even if the caller is
+  cancelled.
+- After a rejected write, the journal is unchanged. The core restarts from it, and waiting callers get the
+  error. After a fatal disk error, nothing is stored until a restart, but the applied metadata stays readable.
+- Every caller that waits for a proposal or a read gets a result or an error. The number of waiting callers
   is limited, which also limits the entries that a leader without a majority keeps.
 """
 
@@ -36,7 +34,7 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.metadata.journal import Journal, JournalError, Recovered
+from liftbridge.broker.metadata.journal import Journal, JournalError, RecoveredJournal
 from liftbridge.core.raft import (
     Entry,
     EntryKind,
@@ -56,15 +54,14 @@ logger = logging.getLogger("liftbridge.metadata")
 
 # An election starts after 10 to 20 ticks without a message from the leader.
 TICK_SECONDS = 0.05
-# A node without other members ticks this many times slower. It notices a new member with this delay.
-TICKS_AT_REST = 10
-# Passes of the event loop until a message has left: this one, that of the link and that of its connection.
+# A node without other members ticks this many times slower, and notices a new member that much later.
+IDLE_TICK_FACTOR = 10
+# Event loop iterations until a message is on the wire: this task's, the link's and the connection's.
 PASSES_TO_SEND = 3
 # How long a leadership transfer to one voter may take.
-TRANSFER_SECONDS = 1.0
-# A snapshot is due when a start would need this time to apply the entries after the last one, and when that
-# is this many times the duration of a snapshot. Snapshots therefore take at most a fifth of the time for
-# changes.
+TRANSFER_TIMEOUT = 1.0
+# A snapshot is due when replaying the entries since the last one would take longer than both REPLAY_SECONDS
+# and REPLAY_TO_SNAPSHOT snapshots. Snapshots therefore add at most a fifth to the cost of metadata changes.
 REPLAY_SECONDS = 0.5
 REPLAY_TO_SNAPSHOT = 5
 # The maximum number of uncommitted proposals, and of unanswered reads.
@@ -83,12 +80,12 @@ class NotLeadingError(Exception):
         self.begun = begun
 
 
-class BusyError(Exception):
-    """Too many callers are waiting."""
+class TooManyWaitersError(Exception):
+    """Too many proposals or reads are already waiting for the Raft leader."""
 
 
-class MembersError(Exception):
-    """The members cannot be changed like this now. `refusal` is the reason."""
+class MembershipChangeError(Exception):
+    """Raft refuses a membership change at this time. `refusal` is the reason."""
 
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(refusal.value)
@@ -96,9 +93,8 @@ class MembersError(Exception):
 
 
 @dataclass(frozen=True)
-class Role:
-    """The role of this node: its term, the leader of that term if known, and whether this node leads and has
-    applied all entries that were committed before."""
+class RaftRole:
+    """The Raft status of this node. `leads` is true once it is the leader and has applied earlier terms."""
 
     term: int
     leader: NodeId | None
@@ -117,8 +113,11 @@ class StateMachine(Protocol):
 
 
 class RaftNode:
-    """A Raft node. Call `start` first. With other members, `run` has to run, and `deliver` takes their
-    messages.
+    """A Raft node. Call `start` first; in a cluster, also run `run` and pass incoming messages to `deliver`.
+
+    Arguments:
+        send: sends a message to another node without blocking. It may lose the message.
+        replay_seconds: returns the CPU time that replaying everything applied so far would take.
 
     Attributes:
         core: the Raft core. Read only.
@@ -128,17 +127,13 @@ class RaftNode:
     def __init__(
         self,
         journal: Journal,
-        recovered: Recovered,
+        recovered: RecoveredJournal,
         machine: StateMachine,
         send: Callable[[Message], None],
         options: Options | None = None,
         replay_seconds: Callable[[], float] = lambda: 0.0,
         needs_snapshot: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Arguments:
-        send: passes a message on to another node. It may lose the message and does not block.
-        replay_seconds: returns the processor time for applying everything again that `machine` has
-            applied."""
         self.journal = journal
         self.applied = 0
         self._machine = machine
@@ -148,16 +143,18 @@ class RaftNode:
         self._needs_snapshot = needs_snapshot
         self._replay_before = 0.0  # the replay time at the last snapshot
         self._snapshot_seconds = 0.0  # the duration of the last snapshot
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
         self._queue: list[Ready] = []  # waits for the journal
-        self._news = trio.Event()
-        self._waiting: dict[int, _Waiter] = {}  # callers that wait for an entry, by its index
-        self._asking: dict[object, _Waiter] = {}  # callers that wait for the answer to a read
+        self._wakeup = trio.Event()
+        self._waiting: dict[int, _RaftWaiter] = {}  # callers that wait for an entry, by its index
+        self._pending_reads: dict[object, _RaftWaiter] = {}  # callers that wait for the answer to a read
         self._moved = trio.Event()  # an entry was applied, or the role has changed
-        self._seen = Role(0, None, leads=False)
+        self._seen = RaftRole(0, None, leads=False)
         self._snapshot_refused = 0
         self._closed = False
-        self._over: str | None = None  # the disk error after which the core no longer matches the journal
+        self._fatal_error: str | None = (
+            None  # the disk error after which the core no longer matches the journal
+        )
         if recovered.snapshot is not None:
             self._restore(recovered.snapshot)
         self.core = self._begin(recovered)
@@ -174,12 +171,11 @@ class RaftNode:
         return leadership is not None and self.core.leads_durably and self.applied >= leadership.start
 
     @property
-    def role(self) -> Role:
-        return Role(self.core.term, self.core.leader, self.leads)
+    def role(self) -> RaftRole:
+        return RaftRole(self.core.term, self.core.leader, self.leads)
 
-    async def wait_role_change(self, known: Role) -> Role:
-        """Wait until the role differs from `known`, and return it. Raises NotLeadingError when the node is
-        closed."""
+    async def wait_role_change(self, known: RaftRole) -> RaftRole:
+        """Wait until the role differs from `known` and return it. Raises NotLeadingError once closed."""
         while self.role == known:
             await self.wait_moved()
         return self.role
@@ -190,18 +186,17 @@ class RaftNode:
             await self.wait_moved()
 
     async def read_index(self) -> int:
-        """Return an index. A node that has applied it has applied everything that was committed before this
-        call.
+        """Return an index that covers everything committed before this call, for linearizable reads.
 
-        Raises BusyError. Raises NotLeadingError when this node is not the leader, loses leadership, or cannot
-        store what a leader has to store.
+        Raises TooManyWaitersError. Raises NotLeadingError when this node is not the leader, loses leadership,
+        or cannot store what a leader has to store.
         """
-        if len(self._asking) >= MAX_WAITING:
-            raise BusyError(f"{MAX_WAITING} requests to the controller are waiting already")
+        if len(self._pending_reads) >= MAX_WAITING:
+            raise TooManyWaitersError(f"{MAX_WAITING} requests to the controller are waiting already")
         question = object()
         if not self.core.read_index(question):
             raise NotLeadingError
-        waiter = self._asking[question] = _Waiter(self.core.term)
+        waiter = self._pending_reads[question] = _RaftWaiter(self.core.term)
         try:
             with trio.CancelScope(shield=True):
                 await self.drain()
@@ -209,7 +204,7 @@ class RaftNode:
         except (JournalError, NotLeadingError) as error:
             raise NotLeadingError from error  # a read leaves nothing that may still take effect
         finally:
-            self._asking.pop(question, None)
+            self._pending_reads.pop(question, None)
         assert isinstance(index, int)
         return index
 
@@ -219,13 +214,13 @@ class RaftNode:
         for node in candidates:
             if node not in self.core.members.voters or node == self.core.node_id:
                 continue
-            with trio.move_on_after(TRANSFER_SECONDS):
+            with trio.move_on_after(TRANSFER_TIMEOUT):
                 while self.core.is_leader and self.core.transfer(node):
                     role = self.role
                     try:
                         await self.drain()
                     except JournalError as error:
-                        logger.error("%s", error)  # noqa: TRY400 (the text says it all)
+                        logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
                         return  # the others will elect a leader
                     await self.wait_role_change(role)
                 while self.core.leader in (None, self.core.node_id):
@@ -235,14 +230,14 @@ class RaftNode:
     async def change_members(self, change: Callable[[Raft], int | Refusal]) -> None:
         """Change the members. `change` proposes the change to the core.
 
-        Raises MembersError when the change is not possible now. Raises NotLeadingError and JournalError as
-        `propose` does.
+        Raises MembershipChangeError when the change is not possible now. Raises NotLeadingError and
+        JournalError as `propose` does.
         """
         with trio.CancelScope(shield=True):
             index = change(self.core)
             if isinstance(index, Refusal):
-                raise MembersError(index)
-            waiter = self._waiting[index] = _Waiter(self.core.term)
+                raise MembershipChangeError(index)
+            waiter = self._waiting[index] = _RaftWaiter(self.core.term)
             await self.drain()
         await waiter.wait()
 
@@ -254,54 +249,56 @@ class RaftNode:
             try:
                 await self._lead_alone()
             except JournalError as error:
-                logger.warning("metadata can be read and not changed: %s", error)
+                logger.warning("the metadata is read-only: %s", error)
 
     async def propose(self, data: bytes) -> object:
         """Commit a command. Returns the result of applying it.
 
-        Raises BusyError, and JournalError when the command could not be stored here. Raises NotLeadingError
-        when this node is not the leader. If it lost leadership during the call, the command may still take
-        effect.
+        Raises TooManyWaitersError, and JournalError when the command could not be stored here. Raises
+        NotLeadingError when this node is not the leader. If it lost leadership during the call, the command
+        may still take effect.
         """
         if len(self._waiting) >= MAX_WAITING:
-            raise BusyError(f"{MAX_WAITING} metadata changes are waiting for a majority already")
+            raise TooManyWaitersError(f"{MAX_WAITING} metadata changes are waiting for a majority already")
         with trio.CancelScope(shield=True):
             await self._lead_alone()
             first = self.core.propose((data,))
             if first is None:
                 raise NotLeadingError
-            waiter = self._waiting[first] = _Waiter(self.core.term)
+            waiter = self._waiting[first] = _RaftWaiter(self.core.term)
             await self.drain()
         return await waiter.wait()
 
     def deliver(self, message: Message) -> None:
         """Process a message from another node."""
-        if self._over is not None:
+        if self._fatal_error is not None:
             return
         self.core.step(message)
         self._pump()
-        self._news.set()
+        self._wakeup.set()
 
     async def run(self, *, tick_seconds: float = TICK_SECONDS) -> None:
-        """Advance the clock and process messages until cancelled. Returns after a final disk error, because
-        the other nodes can continue without this one."""
+        """Advance the clock and process messages until cancelled.
+
+        Returns after a fatal disk error, because the other nodes can continue without this one.
+        """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_time, tick_seconds)
+            nursery.start_soon(self._tick_forever, tick_seconds)
             while self.journal.failed is None:
-                await self._news.wait()
-                self._news = trio.Event()
+                await self._wakeup.wait()
+                self._wakeup = trio.Event()
                 try:
                     with trio.CancelScope(shield=True):
                         await self.drain()
                 except JournalError as error:
-                    logger.error("%s", error)  # noqa: TRY400 (the text says it all)
+                    logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
             nursery.cancel_scope.cancel()
 
     async def drain(self) -> None:
         """Process everything that the core has ready. Raises JournalError."""
-        async with self._turn:
-            if self._over is not None:
-                raise JournalError(self._over)
+        async with self._lock:
+            if self._fatal_error is not None:
+                raise JournalError(self._fatal_error)
             self._pump()
             while self._queue:
                 taken, self._queue = self._queue, []
@@ -346,14 +343,14 @@ class RaftNode:
             self._apply(entry)
             await trio.lowlevel.cancel_shielded_checkpoint()
         for question, index in ready.reads:
-            if question in self._asking:
-                self._asking[question].finish(index, None)
+            if question in self._pending_reads:
+                self._pending_reads[question].finish(index, None)
         for question in ready.unanswered:
-            if question in self._asking:
-                self._asking[question].finish(None, NotLeadingError())
+            if question in self._pending_reads:
+                self._pending_reads[question].finish(None, NotLeadingError())
 
     def _note_role(self) -> None:
-        """Wake the callers that wait for a role change, and log what operators have to know."""
+        """Wake the tasks that wait for a role change, and log a leader snapshot that is too large."""
         role = self.role
         if role != self._seen:
             self._seen = role
@@ -374,35 +371,33 @@ class RaftNode:
         self._moved = trio.Event()
 
     async def wait_moved(self) -> None:
-        """Wait until an entry is applied or the role changes. Raises NotLeadingError when the node is
-        closed."""
+        """Wait until an entry is applied or the role changes. Raises NotLeadingError once closed."""
         if self._closed:
             raise NotLeadingError
         await self._moved.wait()
 
-    async def _keep_time(self, tick_seconds: float) -> None:
-        """Tick. After a suspension, the process does not catch up on missed ticks, because the other nodes
-        were not suspended."""
+    async def _tick_forever(self, tick_seconds: float) -> None:
+        """Tick the Raft clock. Ticks missed while suspended are skipped, as the other nodes kept running."""
         while True:
             # A leader without other members has no timeouts.
             rests = self.leads and self.core.members.all == {self.core.node_id}
-            await trio.sleep(tick_seconds * (TICKS_AT_REST if rests else 1))
+            await trio.sleep(tick_seconds * (IDLE_TICK_FACTOR if rests else 1))
             self.core.tick(secrets.randbits(31))
             self._pump()
             if self._queue or self._waiting or self.role != self._seen:
-                self._news.set()
+                self._wakeup.set()
 
     async def close(self) -> None:
         """Wait for the running operation and close the journal."""
         with trio.CancelScope(shield=True):
-            async with self._turn:
+            async with self._lock:
                 self._closed = True
                 await trio.to_thread.run_sync(self.journal.close)
                 self._fail_waiting(NotLeadingError(begun=True))
                 self._wake()
 
     async def _lead_alone(self) -> None:
-        """Make the only voter the leader if it is not."""
+        """Elect this node if it is the only voter and not yet the leader."""
         if self.alone and not self.core.leads_durably:
             self.core.campaign()
             await self.drain()
@@ -441,12 +436,12 @@ class RaftNode:
 
     @property
     def _replay_is_long(self) -> bool:
-        """Whether a start would take long to apply the entries after the last snapshot."""
+        """Whether replaying the entries after the last snapshot would make a startup slow."""
         journal = self.journal
         if journal.failed is not None:
             return False
         if journal.keep_after is not None and journal.keep_after < journal.base:
-            # Few journals are kept for unread entries, so each of them should be long.
+            # Only a few journals are kept for unread entries, so avoid starting new ones early.
             return False
         seconds = self._replay_seconds() - self._replay_before
         return seconds > max(REPLAY_SECONDS, REPLAY_TO_SNAPSHOT * self._snapshot_seconds)
@@ -460,7 +455,7 @@ class RaftNode:
         assert term is not None
         meta = SnapshotMeta(index, term, self.core.log.members_at(index))
 
-        # This is set before a failure too, so that a full disk is not tried again at every change.
+        # Reset this even if the snapshot fails, so that a full disk is not retried after every change.
         self._replay_before = self._replay_seconds()
 
         def take() -> Snapshot:
@@ -473,7 +468,7 @@ class RaftNode:
         try:
             snapshot = await trio.to_thread.run_sync(take)
         except JournalError as error:
-            logger.error("%s", error)  # noqa: TRY400 (the text says it all)
+            logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
             return
         if self.core.log.term_at(index) == term:  # otherwise a snapshot of the leader has replaced the log
             self.core.compact(snapshot)
@@ -483,7 +478,7 @@ class RaftNode:
             self._fail_waiting(NotLeadingError(begun=True))
 
     def _fail_waiting(self, error: Exception) -> None:
-        for waiter in (*self._waiting.values(), *self._asking.values()):
+        for waiter in (*self._waiting.values(), *self._pending_reads.values()):
             waiter.finish(None, error)
         self._waiting.clear()
 
@@ -499,9 +494,9 @@ class RaftNode:
                 self.core = self._begin(recovered)
         # Work that was queued during the write belongs to the old core too.
         self._queue.clear()
-        self._over = self.journal.failed
+        self._fatal_error = self.journal.failed
 
-    def _begin(self, recovered: Recovered) -> Raft:
+    def _begin(self, recovered: RecoveredJournal) -> Raft:
         stored = Stored(recovered.hard_state, recovered.snapshot, recovered.entries)
         incarnation, jitter = secrets.randbits(63), secrets.randbits(31)
         return Raft(self.journal.node_id, incarnation, stored, self._options, jitter, applied=self.applied)
@@ -526,7 +521,7 @@ def _steps(
         yield snapshot, hard_state, entries
 
 
-class _Waiter:
+class _RaftWaiter:
     """A caller that waits until an entry of a term is applied, or for the answer to a read."""
 
     def __init__(self, term: int) -> None:
@@ -547,7 +542,7 @@ class _Waiter:
         return self.result
 
 
-def _reopen(journal: Journal) -> tuple[Journal, Recovered]:
+def _reopen(journal: Journal) -> tuple[Journal, RecoveredJournal]:
     directory: Path = journal.directory
     again, recovered = Journal.open(directory)
     again.snapshot_entries, again.snapshot_bytes = journal.snapshot_entries, journal.snapshot_bytes

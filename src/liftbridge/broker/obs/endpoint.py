@@ -1,8 +1,8 @@
 """The HTTP endpoint for monitoring: `/metrics`, `/healthz` and `/readyz`.
 
-It serves HTTP/1.1 with the parser of h11. It is meant for a monitoring system on a private network, unless
-`access.py` asks clients for a token. Nothing here changes the server. Limits on connections, on the size of a
-request and on its duration protect the server from others who reach it.
+It serves HTTP/1.1 with h11. It is meant for a monitoring system on a private network, unless
+`endpoint_access.py` requires a token. All requests are read-only. Limits on connections and on the size and
+duration of a request protect the server from other clients that can reach it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import trio
 
 from liftbridge.broker.obs.endpoint_access import EndpointAccess
 from liftbridge.broker.obs.metrics import collect
-from liftbridge.broker.obs.stalls import Stalls
+from liftbridge.broker.obs.stalls import LoopStallMonitor
 from liftbridge.broker.partitions.part import Partitions
 from liftbridge.broker.parts import Parts
 from liftbridge.net.listening import open_listeners
@@ -25,37 +25,37 @@ from liftbridge.util.prometheus import CONTENT_TYPE, exposition
 
 MAX_CONNECTIONS = 32
 MAX_HEAD_BYTES = 16 * 1024
-# Timeouts for a request to arrive, for its answer to be read, and between two requests of a connection.
-REQUEST_SECONDS = 30.0
+# The timeout for receiving a request, for sending its response, and for an idle connection.
+REQUEST_TIMEOUT = 30.0
 # Maximum number of partitions with a problem that `/readyz` names.
 MAX_NAMED = 100
 
 logger = logging.getLogger("liftbridge.http")
 
-Answer = tuple[int, str, bytes]  # status, content type, body
+HttpResponse = tuple[int, str, bytes]  # status, content type, body
 
 
 class Endpoint:
-    """Serves the metrics and the health of a server. `broker.app.Server` takes it as observer.
+    """The HTTP endpoint for a server's metrics and health. `broker.app.Server` runs it as its observer.
 
     Arguments:
-        url_file: a file that gets the URL of `/readyz`, for the health check of a container.
+        url_file: a file to write the URL of `/readyz` to, for the health check of a container.
 
     Attributes:
-        address: its address while it runs.
-        pages: the functions that answer requests, by path.
+        address: the bound address while it runs.
+        pages: the request handlers, by path.
     """
 
     def __init__(self, parts: Parts, url_file: str | None = None) -> None:
         self._parts = parts
         self._url_file = url_file
-        self._loop = Stalls()
+        self._loop = LoopStallMonitor()
         self._connections = 0
         self._access = EndpointAccess(parts)
-        self.pages: dict[str, Callable[[], Answer]] = {
-            "/metrics": self._tell_metrics,
+        self.pages: dict[str, Callable[[], HttpResponse]] = {
+            "/metrics": self._metrics_page,
             "/healthz": lambda: (200, "text/plain; charset=utf-8", b"alive\n"),
-            "/readyz": self._tell_ready,
+            "/readyz": self._readiness_page,
         }
         self.address = ("", 0)
 
@@ -86,14 +86,14 @@ class Endpoint:
             logger.warning("health checks will fail, because %s cannot be written: %s", file, error.strerror)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
-        """Answer the requests of a connection. A protocol error ends it."""
+        """Serve the requests of one connection. A protocol error closes it."""
         if self._connections >= MAX_CONNECTIONS:
             await trio.aclose_forcefully(stream)
             return
         self._connections += 1
         try:
             async with stream:
-                with trio.fail_after(REQUEST_SECONDS):
+                with trio.fail_after(REQUEST_TIMEOUT):
                     secured = await self._access.secure(stream)
                 await self._answer_all(secured, _peer(stream))
         except (*BROKEN, trio.TooSlowError, OSError, h11.LocalProtocolError):
@@ -104,7 +104,7 @@ class Endpoint:
     async def _answer_all(self, stream: trio.abc.Stream, peer: str) -> None:
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
         while True:
-            with trio.move_on_after(REQUEST_SECONDS) as time_limit:
+            with trio.move_on_after(REQUEST_TIMEOUT) as time_limit:
                 try:
                     request = await _next_request(connection, stream)
                 except h11.RemoteProtocolError as error:
@@ -123,7 +123,7 @@ class Endpoint:
             if time_limit.cancelled_caught:
                 return
 
-    async def _answer(self, request: h11.Request, peer: str) -> Answer:
+    async def _answer(self, request: h11.Request, peer: str) -> HttpResponse:
         path = request.target.split(b"?")[0].decode("ascii", "replace")
         page = self.pages.get(path)
         if page is None:
@@ -133,16 +133,16 @@ class Endpoint:
         if path == "/healthz":
             return page()
         if path == "/readyz" and self._access.is_anonymous(request):
-            return self._tell_ready(reasons=False)  # enough for a probe
+            return self._readiness_page(reasons=False)  # enough for a probe
         refusal = await self._access.refusal(request, peer)
         if refusal is not None:
             return refusal[0], "text/plain; charset=utf-8", f"{refusal[1]}\n".encode()
         return page()
 
-    def _tell_metrics(self) -> Answer:
+    def _metrics_page(self) -> HttpResponse:
         return 200, CONTENT_TYPE, exposition(collect(self._parts, self._loop))
 
-    def _tell_ready(self, *, reasons: bool = True) -> Answer:
+    def _readiness_page(self, *, reasons: bool = True) -> HttpResponse:
         unready = self._parts.unready()
         status: dict[str, object] = {"ready": not unready}
         if reasons:
@@ -182,7 +182,7 @@ async def _next_request(connection: h11.Connection, stream: trio.abc.Stream) -> 
 async def _send(
     connection: h11.Connection,
     stream: trio.abc.Stream,
-    answer: Answer,
+    answer: HttpResponse,
     *,
     head: bool = False,
     close: bool = False,

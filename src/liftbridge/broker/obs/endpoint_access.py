@@ -1,10 +1,10 @@
-"""Who may read metrics and problems over HTTP, with `http.authz.enabled`.
+"""Authorizes HTTP requests for metrics and problems when `http.authz.enabled` is set.
 
-Clients send the same tokens as in gRPC calls. So the endpoint speaks TLS if the gRPC server does, and listens
-on this machine only otherwise. They need the right to the action `Status`, which tells about the same things.
+Clients send the same tokens as in gRPC calls, so the endpoint uses TLS if the gRPC server does, and must
+otherwise listen on loopback. Clients need permission for the action `Status`, which reveals similar data.
 
-The endpoint has a TLS context of its own, as its clients speak HTTP/1.1. It is made again whenever the gRPC
-server has accepted a new certificate.
+The endpoint has its own TLS context, because its clients use HTTP/1.1. The context is recreated whenever the
+gRPC server has loaded a new certificate.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class EndpointAccess:
         self._parts = parts
         self.enabled = parts.config.http.authz_enabled
         self._tls: ssl.SSLContext | None = None
-        self._made_for: ssl.SSLContext | None = None  # the one of the gRPC server at that time
+        self._made_for: ssl.SSLContext | None = None  # the gRPC server's context when `_tls` was created
 
     @property
     def scheme(self) -> str:
@@ -46,7 +46,7 @@ class EndpointAccess:
         return "https" if self.enabled and self._parts.config.tls.enabled else "http"
 
     async def secure(self, stream: trio.SocketStream) -> trio.abc.Stream:
-        """Return a connection that is ready for requests. Raises trio.BrokenResourceError."""
+        """Wrap a connection in TLS if that is configured. Raises trio.BrokenResourceError."""
         if self.scheme == "http":
             return stream
         encrypted = trio.SSLStream(stream, await self._context(), server_side=True, https_compatible=True)
@@ -80,7 +80,7 @@ class EndpointAccess:
         return None
 
     def is_anonymous(self, request: h11.Request) -> bool:
-        """Whether a client that has to identify itself has not tried to."""
+        """Whether authorization is enabled and the request carries no token."""
         return self.enabled and _token(request) is None
 
 

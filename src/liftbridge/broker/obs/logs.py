@@ -1,9 +1,8 @@
 """Logging: standard library only, one line per record, to standard error.
 
-In the format `text`, a line is time (UTC), level, logger, message. Characters that cannot be seen are written
-as escapes (`liftbridge.util.printable`), so that nothing that comes from the network can forge a line or turn
-its text around; the lines of a traceback are joined with " | ". In the format `json`, a line is an object in
-ASCII.
+In the format `text`, a line has the time (UTC), level, logger and message. Unprintable characters are escaped
+(`liftbridge.util.printable`), so that untrusted input cannot forge a line or reverse its text direction. The
+lines of a traceback are joined with " | ". In the format `json`, a line is an ASCII-only JSON object.
 
 Lines for the journal of systemd begin with their priority, such as `<4>`. The journal removes it, and
 `journalctl -p warning` shows warnings and errors.
@@ -65,7 +64,7 @@ class LineFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats a record as a JSON object on one line. Texts are unchanged, with all lines of a traceback."""
+    """Formats a record as a JSON object on one line. Messages and tracebacks are kept verbatim."""
 
     def format(self, record: logging.LogRecord) -> str:
         entry = {
@@ -96,8 +95,8 @@ else:  # Python 3.10 cannot subscript it
     _Handler = logging.StreamHandler
 
 
-class _OurHandler(_Handler):
-    """The handler of `setup`. Its own type lets a second call replace only this one."""
+class _ServerLogHandler(_Handler):
+    """The handler that `setup` installs. A distinct type lets a second call find and replace it."""
 
     def __init__(self, stream: TextIO) -> None:
         super().__init__(stream)
@@ -109,18 +108,18 @@ class _OurHandler(_Handler):
 
 
 def journal_prefix(level: int) -> str:
-    """Return the start of a line that gives it the priority of a logging level in the journal."""
+    """Return the line prefix that maps a logging level to its priority in the systemd journal."""
     return f"<{_PRIORITIES.get(level, 6)}>"
 
 
 def is_journal(stream: TextIO) -> bool:
-    """Whether the journal of systemd reads a stream: it names device and inode in the environment."""
+    """Whether a stream is connected to the systemd journal, whose device and inode are in JOURNAL_STREAM."""
     named = os.environ.get("JOURNAL_STREAM")
     if not named:
         return False
     try:
         status = os.fstat(stream.fileno())
-    except (OSError, ValueError):  # no file
+    except (OSError, ValueError):  # not backed by a file descriptor
         return False
     return named == f"{status.st_dev}:{status.st_ino}"
 
@@ -139,17 +138,16 @@ def setup(
     Args:
         level: "debug", "info", "warn" or "error".
         form: "text" or "json" (`logging.format`).
-        raft: whether Raft is logged below warnings (`logging.raft`).
-        nats: the same for the embedded NATS server (`logging.nats`).
-        recovery: the same for the replay of state at start (`logging.recovery`).
+        raft, nats, recovery: whether to log more than warnings and errors from Raft, from the embedded NATS
+            server, and from the replay of state at startup.
         stream: where to write; standard error by default.
     """
     threshold = _LEVELS[level]
-    handler = _OurHandler(stream if stream is not None else sys.stderr)
+    handler = _ServerLogHandler(stream if stream is not None else sys.stderr)
     handler.setFormatter(JsonFormatter() if form == "json" else LineFormatter())
     logging.captureWarnings(form == "json")
     root = logging.getLogger()
-    for old in [old for old in root.handlers if isinstance(old, _OurHandler)]:
+    for old in [old for old in root.handlers if isinstance(old, _ServerLogHandler)]:
         root.removeHandler(old)
     root.addHandler(handler)
     root.setLevel(max(threshold, logging.WARNING))
@@ -161,5 +159,5 @@ def setup(
 
 def is_json() -> bool:
     """Whether every line of the log has to be a JSON object."""
-    ours = [handler for handler in logging.getLogger().handlers if isinstance(handler, _OurHandler)]
+    ours = [handler for handler in logging.getLogger().handlers if isinstance(handler, _ServerLogHandler)]
     return any(isinstance(handler.formatter, JsonFormatter) for handler in ours)

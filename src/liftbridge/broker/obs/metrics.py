@@ -1,6 +1,6 @@
-"""The metrics of a server, read from the counters of its parts on request, and those of its process.
+"""Collects the metrics of a server and its process on request, from the counters of its services.
 
-The data path counts nothing only for metrics. The number of series grows only with the partitions. If there
+The data path maintains no counters just for metrics. Only partitions add to the number of series. If there
 are more than `http.metrics.max.partitions`, only their sums are reported.
 """
 
@@ -25,23 +25,23 @@ from liftbridge.util.prometheus import Families, Family
 _STARTED = time.time()
 
 
-def collect(parts: Parts, loop: stalls.Stalls) -> list[Family]:
-    """Return all current metrics: those of the process, and those of the parts that have started."""
+def collect(parts: Parts, loop: stalls.LoopStallMonitor) -> list[Family]:
+    """Return all current metrics of the process and of the services that have started."""
     found = Families()
     info = found.gauge("build_info", "1; the labels have the versions.")
     info.add(1, version=__version__, python=platform.python_version(), trio=trio.__version__)
-    found.gauge("ready", "1 when clients can be sent here.", not parts.unready())
-    text = "How much later than asked for a task of the event loop got its turn, seconds."
+    found.gauge("ready", "1 when the server is ready for clients.", not parts.unready())
+    text = "How late the event loop woke a sleeping task, seconds."
     delays = found.add("histogram", "loop_delay_seconds", text)
     delays.add_histogram(stalls.BOUNDS, loop.counts, loop.total)
-    found.gauge("loop_delay_max_seconds", "The longest of them since the start.", loop.longest)
+    found.gauge("loop_delay_max_seconds", "The longest event loop delay since the start.", loop.longest)
     for part in parts:
         part.add_metrics(found)
     return [*found, *_of_process()]
 
 
 def _of_process() -> list[Family]:
-    """CPU time, memory, descriptors, threads, garbage collection."""
+    """Return the process metrics: CPU time, memory, descriptors, threads and garbage collections."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     found = []
 
@@ -51,15 +51,15 @@ def _of_process() -> list[Family]:
             family.add(value)
             found.append(family)
 
-    cpu = Family("process_cpu_seconds_total", "counter", "CPU time of user and system, seconds.")
+    cpu = Family("process_cpu_seconds_total", "counter", "User and system CPU time, seconds.")
     cpu.add(used.ru_utime + used.ru_stime)
     found.append(cpu)
     gauge("process_start_time_seconds", "When the process started, seconds since 1970.", _STARTED)
-    gauge("process_resident_memory_bytes", "Memory that is in use.", _resident())
+    gauge("process_resident_memory_bytes", "Resident memory, bytes.", _resident())
     gauge("process_open_fds", "Open file descriptors.", _descriptors())
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    gauge("process_max_fds", "Descriptors that may be open.", limit)
-    gauge("process_threads", "Threads of Python.", threading.active_count())
+    gauge("process_max_fds", "Limit of open file descriptors.", limit)
+    gauge("process_threads", "Python threads.", threading.active_count())
     collections = Family("python_gc_collections_total", "counter", "Garbage collections, by generation.")
     for generation, stats in enumerate(gc.get_stats()):
         collections.add(stats["collections"], generation=str(generation))

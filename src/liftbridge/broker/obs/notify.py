@@ -1,19 +1,18 @@
-"""Tells the service manager how the server is: systemd's protocol, sd_notify(3).
+"""Reports the server's state to the service manager with systemd's protocol, sd_notify(3).
 
 A service of `Type=notify` gets the path of a Unix socket in `NOTIFY_SOCKET`. A message is one datagram of
 lines `NAME=value`. This module sends:
 
 - `READY=1` when the server accepts requests of clients, and again after a reload
 - `RELOADING=1` and `STOPPING=1` when these begin
-- `WATCHDOG=1` while the event loop works: a task of the loop sends it, so a process that only exists sends
-  none
+- `WATCHDOG=1` from a task of the event loop, so a hung process stops sending it
 - `EXTEND_TIMEOUT_USEC` while the server starts, because it may have to wait for NATS or for its cluster
 - `STATUS`, the line that `systemctl status` shows
-- the addresses of the server, for programs that start one with `liftbridge/launcher.py`
+- the addresses of the server, for programs that start one with `util/launcher.py`
 
 Invariants:
-- No message delays the event loop. What the socket does not take is sent at the next turn.
-- The variables are removed from the environment, so that no child process speaks for this one.
+- Sending never blocks the event loop. Messages that do not fit in the socket are retried at the next tick.
+- The variables are removed from the environment, so that child processes cannot report for this one.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ from collections.abc import Callable, MutableMapping
 
 import trio
 
-from liftbridge.broker.lifecycle import Phase
+from liftbridge.broker.lifecycle import ServerPhase
 from liftbridge.util.launcher import Ready
 from liftbridge.util.printable import printable
 
 SOCKET, LIMIT, PROCESS = "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"
 
 # The longest time between two messages.
-TURN_SECONDS = 5.0
+NOTIFY_INTERVAL = 5.0
 # How long systemd waits for the next message of a server that is starting.
 START_SECONDS = 60.0
 MAX_WAITING = 64
@@ -42,12 +41,12 @@ MAX_WAITING = 64
 logger = logging.getLogger("liftbridge")
 
 
-class Notifier:
-    """Reports the phases of a server, and that its event loop works.
+class SystemdNotifier:
+    """Reports the lifecycle phases and the liveness of a server to systemd.
 
     Arguments:
         manager: a datagram socket that is connected to the service manager. The notifier closes it.
-        watchdog: the seconds without a message after which the manager ends this process. None for no limit.
+        watchdog: the seconds without a message after which the manager kills this process. None for no limit.
 
     Attributes:
         reasons: returns why clients should not use the server now, for the status line.
@@ -58,19 +57,19 @@ class Notifier:
         self._manager = manager
         self._watchdog = watchdog
         self._waiting: deque[bytes] = deque(maxlen=MAX_WAITING)
-        self._phase = Phase.STARTING
+        self._phase = ServerPhase.STARTING
         self._status = ""
         self._failed = False
         self.reasons: Callable[[], list[str]] = lambda: ["the server is starting"]
 
-    def enter(self, phase: Phase) -> None:
+    def enter(self, phase: ServerPhase) -> None:
         """Report a new phase."""
         self._phase = phase
-        if phase is Phase.SERVING:
+        if phase is ServerPhase.SERVING:
             self._send("READY=1", *self._new_status())
-        elif phase is Phase.RELOADING:
+        elif phase is ServerPhase.RELOADING:
             self._send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
-        elif phase is Phase.STOPPING:
+        elif phase is ServerPhase.STOPPING:
             self._send("STOPPING=1", "STATUS=stopping")
 
     def announce(self, ready: Ready) -> None:
@@ -78,8 +77,8 @@ class Notifier:
         self._send(ready.encode())
 
     async def run(self) -> None:
-        """Send signs of life from the event loop, until cancelled."""
-        pause = TURN_SECONDS if self._watchdog is None else min(TURN_SECONDS, self._watchdog / 3)
+        """Send periodic watchdog and status messages until cancelled."""
+        pause = NOTIFY_INTERVAL if self._watchdog is None else min(NOTIFY_INTERVAL, self._watchdog / 3)
         try:
             while True:
                 self.turn()
@@ -88,16 +87,16 @@ class Notifier:
             self.close()
 
     def close(self) -> None:
-        """Close the socket. `run` does this at its end."""
+        """Close the socket. `run` calls this when it exits."""
         self._manager.close()
 
     def turn(self) -> None:
-        """Send what is due now. While older messages wait, send only these."""
+        """Send the periodic messages, unless earlier ones are still queued."""
         self._flush()
         lines = [] if self._watchdog is None else ["WATCHDOG=1"]
-        if self._phase is Phase.STARTING:
+        if self._phase is ServerPhase.STARTING:
             lines.append(f"EXTEND_TIMEOUT_USEC={START_SECONDS * 1e6:.0f}")
-        if self._phase is not Phase.STOPPING:
+        if self._phase is not ServerPhase.STOPPING:
             lines += self._new_status()
         if lines and not self._waiting:
             self._send(*lines)
@@ -128,7 +127,7 @@ class Notifier:
             self._waiting.popleft()
 
 
-def from_environment(environ: MutableMapping[str, str]) -> Notifier | None:
+def from_environment(environ: MutableMapping[str, str]) -> SystemdNotifier | None:
     """Return a notifier for the service manager that has started this process. None if there is none."""
     address, limit, process = (environ.pop(name, "") for name in (SOCKET, LIMIT, PROCESS))
     if not address:
@@ -142,4 +141,4 @@ def from_environment(environ: MutableMapping[str, str]) -> Notifier | None:
         logger.warning("the service manager cannot be reached at %s: %s", address, error.strerror or error)
         return None
     watched = limit.isdecimal() and int(limit) > 0 and process in {"", str(os.getpid())}
-    return Notifier(manager, int(limit) / 1e6 if watched else None)
+    return SystemdNotifier(manager, int(limit) / 1e6 if watched else None)

@@ -1,9 +1,9 @@
 """Measures how long the event loop is blocked.
 
-A task sleeps for a short time, again and again, and records how late it wakes up. It is late while another
-task runs, or while the machine gives the process no time. As long as it is in time, it sleeps longer, because
-each wake-up costs an idle server more than the measurement. If the loop is blocked for long, a thread logs
-what blocks it, because nobody could find out afterwards.
+A task repeatedly sleeps for a short time and records how late it wakes up. It is late when another task runs
+for long or the process gets no CPU time. While it wakes on time, it sleeps longer, to spare an idle server
+the wakeups. If the loop is blocked for long, a thread logs the stack of the blocking code, which could not be
+determined afterwards.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from bisect import bisect_left
 import trio
 
 INTERVAL_SECONDS = 0.05
-# The same while no delay is longer than QUIET_DELAY_SECONDS.
+# The interval grows to this value while no delay exceeds QUIET_DELAY_SECONDS.
 QUIET_INTERVAL_SECONDS = 0.2
 QUIET_DELAY_SECONDS = 0.005
 BOUNDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
@@ -29,14 +29,13 @@ LOG_INTERVAL_SECONDS = 60.0
 logger = logging.getLogger("liftbridge.loop")
 
 
-class Stalls:
-    """Measures the event loop that it runs in.
+class LoopStallMonitor:
+    """Measures the scheduling delays of the event loop that it runs in.
 
     Attributes:
-        counts: delays by bucket of `BOUNDS`, the last one beyond all of them. After a longer sleep, the
-            measurements that were left out count as without a delay. So busy times do not count for more.
-        total: all delays together, in seconds.
-        longest: the longest one, in seconds.
+        counts: the number of delays per bucket of `BOUNDS`, plus an overflow bucket. Samples skipped during a
+            longer sleep count as zero delay, so that busy periods are not overrepresented.
+        total, longest: the sum and the maximum of all delays, in seconds.
     """
 
     def __init__(self) -> None:
@@ -48,7 +47,7 @@ class Stalls:
         self._logged_at = -LOG_INTERVAL_SECONDS
 
     def note(self, delay: float) -> None:
-        """The loop was delayed by `delay` seconds."""
+        """Record a delay of `delay` seconds."""
         self.counts[bisect_left(BOUNDS, delay)] += 1
         self.total += delay
         self.longest = max(self.longest, delay)
@@ -83,4 +82,4 @@ class Stalls:
             if frame is not None:
                 self._logged_at = time.perf_counter()
                 stack = "".join(traceback.format_stack(frame))
-                logger.warning("the event loop has not turned for %.0f ms; it is at: %s", late * 1000, stack)
+                logger.warning("the event loop has been blocked for %.0f ms at: %s", late * 1000, stack)

@@ -1,10 +1,9 @@
-"""Fetches the messages of followed partitions: appends the leader's batches, and reports the own position.
+"""Fetches the messages of followed partitions: appends the leader's batches and reports the local position.
 
 Invariants:
-- The protocol core decides before the log changes (`core/replication/follower.py`), and is informed
-  afterwards.
+- The protocol core (`core/replication/follower.py`) approves every change to the log and is informed after.
 - During a truncation, which runs in a thread, there is no session, so nothing is appended.
-- A fetcher that has ended does not use the log. The next fetcher waits for `idle`.
+- A stopped fetcher starts no further work on the log. Its successor must wait for `idle`.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
@@ -21,17 +20,25 @@ from liftbridge.broker.peers import FollowLink
 from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.replication.follower import Append, Damaged, Follower, Refetch, Restart, Truncate, Wait
-from liftbridge.core.replication.leader_progress import LeaderProgress
+from liftbridge.core.replication.leader_progress import LeaderStallTimer
 from liftbridge.core.replication.messages import Data, ToFollower
 from liftbridge.log import LogError, ReceivedBatches
 
-if TYPE_CHECKING:
-    from liftbridge.broker.replication.replicator import Replicator
-
-# The pause of a follower before it tries again.
-AGAIN_SECONDS = 0.5
+RETRY_DELAY = 0.5
 
 logger = logging.getLogger("liftbridge.replication")
+
+
+class FetcherOwner(Protocol):
+    """The interface of the `Replicator` that its fetchers use."""
+
+    broker: str
+    max_lag: float
+
+    @property
+    def broker_epoch(self) -> int: ...
+
+    def forget(self, fetcher: Fetcher) -> None: ...
 
 
 class Fetcher:
@@ -40,9 +47,9 @@ class Fetcher:
     __slots__ = (
         "_broker_epoch",
         "_idle",
-        "_over",
         "_rejected",
         "_server",
+        "_stopped",
         "_watch",
         "asked",
         "key",
@@ -53,7 +60,7 @@ class Fetcher:
     )
 
     def __init__(
-        self, server: Replicator, partition: ReplicaLog, machine: Follower, leader: str, broker_epoch: int
+        self, server: FetcherOwner, partition: ReplicaLog, machine: Follower, leader: str, broker_epoch: int
     ) -> None:
         self._server = server
         self._broker_epoch = broker_epoch
@@ -63,22 +70,22 @@ class Fetcher:
         self.key = key_of(partition)
         self.link: FollowLink | None = None
         self.asked = trio.current_time()  # when the last session was started
-        self._watch = LeaderProgress(self.asked)
-        self._over = False
+        self._watch = LeaderStallTimer(self.asked)
+        self._stopped = False
         self._idle: trio.Event | None = None  # set at the end of a truncation; None without one
-        self._rejected = False  # data of the leader, at least once
+        self._rejected = False  # whether a rejection of the leader's data has been logged
 
     def follows(self, model: PartitionModel) -> bool:
-        """Whether this fetcher continues with the given metadata."""
+        """Whether this fetcher is still valid for the partition's new metadata."""
         return (
-            not self._over
+            not self._stopped
             and model.leader == self.leader
             and self._server.broker_epoch == self._broker_epoch
             and self.machine.metadata(model)
         )
 
     def note_rejected(self, reason: str) -> None:
-        """Log the first time that data of the leader cannot be appended."""
+        """Log a warning the first time that the leader's data cannot be appended."""
         if not self._rejected:
             self._rejected = True
             logger.warning("%s: data of the leader was rejected: %s", self.partition, reason)
@@ -90,7 +97,7 @@ class Fetcher:
 
     def begin(self) -> None:
         """Start a session with the leader, if possible."""
-        if self.link is not None and self._idle is None and not self._over and not self.machine.damaged:
+        if self.link is not None and self._idle is None and not self._stopped and not self.machine.damaged:
             self.asked = trio.current_time()
             self.link.send(self.key, self.machine.begin())
 
@@ -98,7 +105,7 @@ class Fetcher:
         """Return for how long the leader has sent nothing useful, in seconds."""
         answers = self.link is not None and self.machine.answered
         committed = self.machine.committed
-        return self._watch.look(
+        return self._watch.observe(
             now,
             answers=answers,
             waits=self._has_more_than(committed),
@@ -118,13 +125,13 @@ class Fetcher:
     def progressed(self) -> None:
         """Report appended or synced messages to the leader."""
         fetch = self.machine.progress()
-        if fetch is not None and self.link is not None and not self._over:
+        if fetch is not None and self.link is not None and not self._stopped:
             self.link.send(self.key, fetch)
 
     def send_position(self) -> None:
         """Report the position to the leader, even without progress."""
         fetch = self.machine.position()
-        if fetch is not None and self.link is not None and not self._over:
+        if fetch is not None and self.link is not None and not self._stopped:
             self.link.send(self.key, fetch)
 
     def receive(self, message: ToFollower, payload: bytes) -> None:
@@ -177,11 +184,11 @@ class Fetcher:
         self.partition.role.spawn(run)
 
     async def _begin_later(self) -> None:
-        await trio.sleep(AGAIN_SECONDS)
+        await trio.sleep(RETRY_DELAY)
         self.begin()
 
     async def _truncate(self, action: Truncate | Restart) -> None:
-        """Remove what the leader does not have, in a thread."""
+        """Remove the records that the leader does not have, in a worker thread."""
         assert self._idle is not None
         log = self.partition.log
         cut = log.maintenance.truncate if isinstance(action, Truncate) else log.maintenance.begin_at
@@ -221,12 +228,12 @@ class Fetcher:
 
     def end(self) -> None:
         """Stop following this leader in this epoch."""
-        self._over = True
+        self._stopped = True
         self._server.forget(self)
 
 
 def _received(message: Data, payload: bytes) -> ReceivedBatches:
-    """Return the batches in a message. Raises ValueError if they are not those that were announced."""
+    """Parse the payload of a `Data` message. Raises ValueError if it does not match the message's batches."""
     batches = message.batches
     received = ReceivedBatches(payload, batches[0].first)
     if received.number != len(batches):

@@ -1,19 +1,19 @@
 """Limits how fast this server sends messages to replicas that are not in sync.
 
-A server with an empty disk asks all leaders for everything at once. Without a limit that would take the disks
-and the network from clients. In-sync replicas are never held back, because acks wait for them.
+A server with an empty disk fetches everything from all leaders at once. Without a limit, that would leave no
+disk or network bandwidth for clients. In-sync replicas are never throttled, because acks wait for them.
 
-Invariant: a batch is sent as a whole. What it exceeds the rate by is waited for before the next one.
+Invariant: a batch is always sent whole. If it exceeds the rate, the next batch is delayed accordingly.
 """
 
 from __future__ import annotations
 
-# The part of a second whose bytes may be sent at once after a pause.
+# After an idle period, this many seconds' worth of bytes may be sent in one burst.
 _BURST_SECONDS = 0.1
 
 
-class FillRate:
-    """A token bucket that all links of this server share. 0 bytes per second mean no limit."""
+class CatchUpThrottle:
+    """A token bucket for catch-up replication, shared by all links of this server. Rate 0 is unlimited."""
 
     def __init__(self, bytes_per_second: int) -> None:
         self._rate = bytes_per_second
@@ -25,5 +25,5 @@ class FillRate:
             self._free_at = max(self._free_at, now - _BURST_SECONDS) + size / self._rate
 
     def delay(self, now: float) -> float:
-        """Return for how many seconds nothing more may be sent. 0 or less if something may."""
+        """Return the seconds to wait before sending more; 0 or less if sending is allowed now."""
         return self._free_at - now

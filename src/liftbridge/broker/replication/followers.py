@@ -5,8 +5,8 @@ stored. The protocol core decides what a follower needs, how far the partition i
 (`core/replication/leader.py`), and who is in the ISR (`core/replication/isr.py`). Changes of the ISR are
 proposed here.
 
-A small batch that comes alone is read once, and goes to all followers that have everything before it when the
-turn ends. It needs no turn on their links, because nothing else waits there.
+A single small batch takes a fast path: it is read once and sent to all caught-up followers at the end of the
+read cycle. It bypasses the round-robin scheduling of a link if no other partition is queued there.
 """
 
 from __future__ import annotations
@@ -31,31 +31,30 @@ from liftbridge.core.metadata.replica_operations import AlterIsr, IsrChange
 from liftbridge.core.metadata.replicas import Changed
 from liftbridge.core.replication.acks import AckLimits
 from liftbridge.core.replication.isr import Unknown
-from liftbridge.core.replication.leader import Leader, SendFrom
+from liftbridge.core.replication.leader import Leader, SendPosition
 from liftbridge.core.replication.lease import Lease
 from liftbridge.core.replication.messages import (
     Accepted,
     Batch,
-    BeginAt,
     Data,
     Fence,
     Fenced,
     FetchPosition,
+    LogStartAhead,
 )
 from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogError, ReceivedBatches
 from liftbridge.net.sockets import Turn
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# The maximum number of ISR changes in one operation, which each broker applies without a pause.
-CHANGES_AT_ONCE = 128
-# How often leaders check their ISR if nothing has happened.
-LOOK_SECONDS = 0.5
-# For how long a new high watermark waits for a batch that takes it along.
-COMMIT_SECONDS = 0.005
-# The pause before a leader asks again whether offsets were repaired that no replica had.
-LOST_SECONDS = 5.0
-# The size of batches that are sent in the turn that has appended them. It costs less to read more at a time.
-MOST_IN_TURN = 16 * 1024
+# The maximum number of ISR changes in one operation, which brokers apply without yielding to other tasks.
+MAX_ISR_CHANGES = 128
+ISR_CHECK_INTERVAL = 0.5
+# How long a new high watermark waits to be piggybacked on the next batch.
+WATERMARK_DELAY = 0.005
+# The delay before a leader retries sending damaged offsets that could not be repaired.
+REPAIR_RETRY_DELAY = 5.0
+# Appends up to this size are sent in the read cycle that made them. Larger ones are cheaper to read in bulk.
+MAX_INLINE_BYTES = 16 * 1024
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -63,16 +62,15 @@ logger = logging.getLogger("liftbridge.replication")
 class FollowerLink:
     """The link to a broker that follows partitions of this one.
 
-    Only one sends on a link: its task, or a turn while the task waits for `wake`.
+    There is one sender at a time: the link's task, or the current read cycle while that task is idle.
 
     Attributes:
-        wake: not set while the sending task waits for it.
+        wake: wakes the link's task. It is unset only while the task is idle.
         early_fetches: fetch positions for leader epochs in which this broker does not lead yet.
-        held_back: partitions that have sent too much to a replica that is not in sync.
+        held_back: partitions that are throttled because their replica there is not in sync.
     """
 
     def __init__(self, link: LeadLink, send_in_turn: Callable[[], None]) -> None:
-        """`send_in_turn` sends before a turn ends."""
         self.link = link
         self.wake = trio.Event()
         self.wake.set()
@@ -81,59 +79,50 @@ class FollowerLink:
         self.early_fetches: dict[PartitionKey, FetchPosition] = {}
 
     def send_soon(self) -> None:
-        """Send what is offered, before the turn ends or by the task of the link."""
+        """Send the queued partitions at the end of this read cycle, or else wake the link's task."""
         if not self.link.turn.before_end(self._send_in_turn):
             self.wake.set()
 
 
 @dataclass(slots=True)
-class _Session:
-    """The newest session of a partition on a link that was answered.
+class _FetchSession:
+    """The latest fetch session of a partition on one link.
 
     Attributes:
-        key: the partition, as the link has it. Its dicts find the same object sooner than an equal one.
-        told: the high watermark and the log start that were sent last.
+        key: the link's own key object for the partition. Dict lookups are faster with the identical object.
+        told: the high watermark and the log start that were last sent to the follower.
     """
 
     key: PartitionKey
     number: int
-    told: tuple[int, int] | None = None
+    last_sent: tuple[int, int] | None = None
 
 
 class LedPartitions:
-    """All partitions with followers that this server leads, and what they share.
+    """All replicated partitions that this server leads, with their shared links and timers.
 
     Arguments:
-        lease: allows this broker to send acks on its own.
+        lease: allows this broker to send acks without consulting others.
         max_lag: for how long an in-sync replica may lag, in seconds.
-        turn: gathers what is sent to the followers.
-
-    Attributes:
-        links: to the brokers that follow.
+        turn: the read cycle, which batches the writes to followers.
     """
 
-    def __init__(
-        self,
-        controller: Controller,
-        lease: Lease,
-        max_lag: float,
-        turn: Turn,
-    ) -> None:
+    def __init__(self, controller: Controller, lease: Lease, max_lag: float, turn: Turn) -> None:
         self.lease = lease
         self.partitions: dict[PartitionKey, Followers] = {}
         self.links: dict[LeadLink, FollowerLink] = {}
         self._controller = controller
         self._max_lag = max_lag
         self.turn = turn
-        self.now = trio.lowlevel.current_clock().current_time  # sooner than `trio.current_time`
+        self.now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
-        self._awaiting_lease: dict[Followers, None] = {}  # whose acks may wait for one
-        # Since when a new high watermark has not been sent, the oldest first.
-        self.untold: dict[Followers, float] = {}
-        self._timer = trio.CancelScope()  # wakes the task that sends them
+        self._awaiting_lease: dict[Followers, None] = {}  # partitions whose acks may be waiting for the lease
+        # Partitions whose new high watermark has not been sent yet, and since when, oldest first.
+        self.unsent_watermarks: dict[Followers, float] = {}
+        self._timer = trio.CancelScope()  # wakes `send_delayed_watermarks`
         self._timer_due = math.inf
-        self._committed_sent = -math.inf  # when followers were last told at once
+        self._committed_sent = -math.inf  # when a high watermark was last sent without delay
 
     def begin(self, partition: ReplicaLog) -> Followers:
         """Start to lead a partition. Its log must contain the start of the leader epoch."""
@@ -158,13 +147,13 @@ class LedPartitions:
             del self.partitions[followers.key]
             self._isr_to_check.pop(followers.key, None)
             self._awaiting_lease.pop(followers, None)
-            self.untold.pop(followers, None)
+            self.unsent_watermarks.pop(followers, None)
             continued = followers.partition.model.leader_epoch == followers.machine.epoch
             for link, follower in self.links.items():
                 link.forget(followers.key)
                 session = followers.end_session(follower)
                 if session is not None and continued:
-                    # A pause or resume opens the log again in this epoch. The follower may be there first.
+                    # Pausing or resuming reopens the log in the same epoch. Make the follower fetch again.
                     link.send(followers.key, Fenced(followers.machine.epoch, session, Fence.OLD_SESSION))
 
     def lost(self, follower: FollowerLink) -> None:
@@ -178,44 +167,48 @@ class LedPartitions:
         brokers = self._controller.state.brokers.values()
         return {broker.id: broker.epoch for broker in brokers if broker.state is BrokerState.ACTIVE}
 
-    def tell_committed(self, followers: Followers, now: float) -> None:
-        """Have the followers told of a new high watermark: at once after a pause, otherwise with the next
-        batch or within COMMIT_SECONDS."""
+    def schedule_watermark(self, followers: Followers, now: float) -> None:
+        """Schedule a new high watermark to be sent to the followers.
+
+        After an idle period it is sent at once, otherwise with the next batch or within WATERMARK_DELAY.
+        """
         before, followers.committed_at = followers.committed_at, now
-        if now - before >= COMMIT_SECONDS and now - self._committed_sent >= COMMIT_SECONDS:
+        if now - before >= WATERMARK_DELAY and now - self._committed_sent >= WATERMARK_DELAY:
             self._committed_sent = now
             followers.offer()
             return
-        # While batches follow each other, the timer is put off. That costs far less than letting it expire.
-        if not self.untold and not COMMIT_SECONDS / 2 < self._timer_due - now <= COMMIT_SECONDS:
-            self._timer.deadline = self._timer_due = now + COMMIT_SECONDS
-        self.untold.setdefault(followers, now)
+        # While batches keep coming, postpone the timer. That is far cheaper than letting it expire.
+        if not self.unsent_watermarks and not WATERMARK_DELAY / 2 < self._timer_due - now <= WATERMARK_DELAY:
+            self._timer.deadline = self._timer_due = now + WATERMARK_DELAY
+        self.unsent_watermarks.setdefault(followers, now)
 
-    async def tell_all_committed(self) -> None:
-        """Send the high watermarks that no batch has taken along."""
+    async def send_delayed_watermarks(self) -> None:
+        """Send the high watermarks that were not piggybacked on a batch in time, until cancelled."""
         while True:
-            self._timer_due = next(iter(self.untold.values()), math.inf) + COMMIT_SECONDS
+            self._timer_due = next(iter(self.unsent_watermarks.values()), math.inf) + WATERMARK_DELAY
             with trio.CancelScope(deadline=self._timer_due) as self._timer:
                 await trio.sleep_forever()
-            await self._tell(trio.current_time() - COMMIT_SECONDS / 2)
+            await self._send_watermarks(trio.current_time() - WATERMARK_DELAY / 2)
 
-    async def _tell(self, until: float) -> None:
+    async def _send_watermarks(self, until: float) -> None:
         """Send the high watermarks that have waited since `until`, or longer."""
-        due = list(takewhile(lambda followers: self.untold[followers] <= until, self.untold))
+        due = list(
+            takewhile(lambda followers: self.unsent_watermarks[followers] <= until, self.unsent_watermarks)
+        )
         for first in range(0, len(due), PARTITIONS_PER_SLICE):
             if first:
                 await trio.lowlevel.checkpoint()
             with self.turn:
                 for followers in due[first : first + PARTITIONS_PER_SLICE]:
-                    if self.untold.pop(followers, None) is not None:
+                    if self.unsent_watermarks.pop(followers, None) is not None:
                         followers.offer()
 
     def await_lease(self, followers: Followers) -> None:
-        """Check the acks of a partition later, which wait for a lease."""
+        """Remember to retry a partition's acks, which are waiting for the lease."""
         self._awaiting_lease[followers] = None
 
     def lacks_lease(self, followers: Followers, now: float) -> bool:
-        """Whether acks of a partition depend on its followers, or still wait because they did."""
+        """Whether the lease has expired, or the partition's acks are still held from when it had."""
         return now >= self.lease.until or followers in self._awaiting_lease
 
     def check_isr(self, followers: Followers) -> None:
@@ -229,7 +222,7 @@ class LedPartitions:
         """Propose the necessary ISR changes to the controller."""
         since = trio.current_time()
         while True:
-            with trio.move_on_after(LOOK_SECONDS):
+            with trio.move_on_after(ISR_CHECK_INTERVAL):
                 await self._isr_changed.wait()
             self._isr_changed = trio.Event()
             self._retry_acks()
@@ -248,8 +241,8 @@ class LedPartitions:
                     if change is not None:
                         proposals.append((followers, change))
             async with trio.open_nursery() as nursery:
-                for first in range(0, len(proposals), CHANGES_AT_ONCE):
-                    nursery.start_soon(self._alter, proposals[first : first + CHANGES_AT_ONCE])
+                for first in range(0, len(proposals), MAX_ISR_CHANGES):
+                    nursery.start_soon(self._alter, proposals[first : first + MAX_ISR_CHANGES])
 
     def _retry_acks(self) -> None:
         """Send acks that have waited for a lease, if they may be sent now."""
@@ -277,7 +270,7 @@ class LedPartitions:
                 followers.offer()
 
     async def update_brokers(self) -> None:
-        """Inform all leaders of changed brokers, in slices."""
+        """Pass the current broker epochs to all partitions that this server leads."""
         epochs = self.broker_epochs()
         async for followers in in_slices(self.partitions.values()):
             if self.partitions.get(followers.key) is followers and followers.machine.broker_epochs != epochs:
@@ -296,7 +289,7 @@ class Followers:
         self.machine = machine
         self.key = key_of(partition)
         self.committed_at = -math.inf
-        self._sessions: dict[FollowerLink, _Session] = {}
+        self._sessions: dict[FollowerLink, _FetchSession] = {}
         self._repairing = False
 
     @property
@@ -305,14 +298,14 @@ class Followers:
         return self.machine.high_watermark
 
     def appended(self, size: int) -> None:
-        """Offer `size` appended bytes to the followers, which need not wait for the sync of this disk."""
-        if size > MOST_IN_TURN or not self._led.turn.before_end(self._send_appended):
-            self.offer(much=size > MOST_IN_TURN)
+        """Send newly appended batches of `size` bytes to the followers without waiting for the local sync."""
+        if size > MAX_INLINE_BYTES or not self._led.turn.before_end(self._send_appended):
+            self.offer(much=size > MAX_INLINE_BYTES)
         else:
-            self._led.turn.linger()  # for the reports
+            self._led.turn.linger()  # the followers will report their positions shortly
 
     def _send_appended(self) -> None:
-        """Send the last batch to the followers that need only this one, and offer it to the others."""
+        """Send the last batch directly to caught-up followers, and queue the partition for the others."""
         if self.machine.retired:
             return
         try:
@@ -327,7 +320,7 @@ class Followers:
             self.offer()
             return
         batch, payload = last
-        in_sync = machine.isr.committed  # the others have a rate
+        in_sync = machine.isr.committed  # other replicas are throttled
         for follower, session in self._sessions.items():
             link = follower.link
             progress = machine.followers.get(link.broker)
@@ -342,15 +335,15 @@ class Followers:
                 data = machine.data(link.broker, session.number, (batch,))
                 link.send_batch(session.key, data, payload)
                 if data is not None:
-                    session.told = data.high_watermark, data.log_start
+                    session.last_sent = data.high_watermark, data.log_start
             else:
                 link.turns.offer(self.key)
                 follower.send_soon()
-        self._led.untold.pop(self, None)
+        self._led.unsent_watermarks.pop(self, None)
 
     def offer(self, *, much: bool = False) -> None:
-        """Schedule the partition on the links of all its followers. `much` is for the tasks of the links."""
-        self._led.untold.pop(self, None)
+        """Queue the partition on all its followers' links. With `much`, leave sending to the link tasks."""
+        self._led.unsent_watermarks.pop(self, None)
         for follower in self._sessions:
             follower.link.turns.offer(self.key)
             if much:
@@ -364,10 +357,10 @@ class Followers:
         return None if session is None else session.number
 
     def begins_anew(self) -> None:
-        """The empty log begins at another offset now. Let the followers begin there before they report."""
+        """Send `LogStartAhead` to all followers, because the empty log now starts at a different offset."""
         start = self.partition.log.start_offset
         for follower, session in self._sessions.items():
-            follower.link.send(self.key, BeginAt(self.machine.epoch, session.number, start))
+            follower.link.send(self.key, LogStartAhead(self.machine.epoch, session.number, start))
 
     def note_followers(self) -> None:
         """Record which followers have live links."""
@@ -375,11 +368,11 @@ class Followers:
             self.machine.followed(follower.link.broker, session.number, follower.link.followed_at)
 
     def commit(self) -> AckLimits:
-        """Count own appends and syncs. Returns the offsets up to which acks may be sent."""
+        """Advance the high watermark after a local append or sync. Returns the resulting ack limits."""
         machine, led = self.machine, self._led
         before, now = machine.high_watermark, led.now()
         if machine.commit() != before:
-            led.tell_committed(self, now)
+            led.schedule_watermark(self, now)
         if now >= led.lease.until:
             # Acks depend on which followers are connected.
             self.note_followers()
@@ -395,14 +388,14 @@ class Followers:
         self._moved(before, now)
 
     def handle_fetch(self, key: PartitionKey, fetch: FetchPosition, follower: FollowerLink) -> None:
-        """Handle a fetch position, which has come on a link with this key."""
+        """Handle a fetch position from `follower`. `key` is the link's key object for the partition."""
         machine, led = self.machine, self._led
         before, now = machine.high_watermark, led.now()
         session = self._sessions.get(follower)
         begins = session is None or session.number != fetch.session
         answer = machine.handle_fetch(fetch, now)
         if begins:
-            self._sessions[follower] = _Session(key, fetch.session)
+            self._sessions[follower] = _FetchSession(key, fetch.session)
         if begins or not isinstance(answer, Accepted):
             follower.link.send(key, answer)
         if isinstance(answer, Accepted):
@@ -416,14 +409,14 @@ class Followers:
         """React to a high watermark that may have moved, and to acks that may now be sent."""
         high_watermark, partition = self.machine.high_watermark, self.partition
         if high_watermark != before:
-            self._led.tell_committed(self, now)
+            self._led.schedule_watermark(self, now)
         if high_watermark > partition.high_watermark or (
             self._led.lacks_lease(self, now) and partition.role.acks_wait
         ):
             partition.role.advanced()
 
     async def send(self, follower: FollowerLink, size: int) -> tuple[int, bool]:
-        """Send the next batches to a follower, in its turn. Returns their size, and whether more follow."""
+        """Send a follower the next batches, about `size` bytes. Returns the size and whether more remain."""
         place = self._place(follower)
         if place is None:
             return 0, False
@@ -442,7 +435,7 @@ class Followers:
         return len(payload), self.machine.has_more(follower.link.broker)
 
     def send_at_once(self, follower: FollowerLink, size: int) -> tuple[int, bool] | None:
-        """Do as `send` does, without waiting. Returns None if that is not possible."""
+        """Send like `send`, but without blocking. Returns None if it would block."""
         place = self._place(follower)
         if place is None:
             return 0, False
@@ -462,34 +455,36 @@ class Followers:
         follower.link.send_data_at_once(self.key, data, payload)
         return len(payload), self.machine.has_more(follower.link.broker)
 
-    def _place(self, follower: FollowerLink) -> SendFrom | None:
+    def _place(self, follower: FollowerLink) -> SendPosition | None:
         """Return where the next batches for a follower begin. None without a session on this link."""
         place, session = self.machine.send_from(follower.link.broker), self._sessions.get(follower)
         return None if place is None or session is None or session.number != place.session else place
 
     def _data(
-        self, follower: FollowerLink, place: SendFrom, described: list[tuple[int, int, int, int]]
+        self, follower: FollowerLink, place: SendPosition, described: list[tuple[int, int, int, int]]
     ) -> Data | None:
-        """Return the message with these batches, which count as sent. None if the session has ended, or if
-        the follower knows everything."""
+        """Return the `Data` message for these batches, and count them as sent.
+
+        Returns None if the session has ended or the message would tell the follower nothing new.
+        """
         data = self.machine.data(follower.link.broker, place.session, [Batch(*each) for each in described])
         if data is None:
             return None
-        session, told = self._sessions.get(follower), (data.high_watermark, data.log_start)
+        session, last_sent = self._sessions.get(follower), (data.high_watermark, data.log_start)
         if session is not None:
-            if session.told == told and not described:
+            if session.last_sent == last_sent and not described:
                 return None
-            session.told = told
+            session.last_sent = last_sent
         return data
 
     def _unreadable(self, offset: int, error: Exception) -> tuple[int, bool]:
-        """Handle a log that cannot be read where a follower continues."""
+        """Handle an error from reading the log for a follower: start a repair or fail the partition."""
         if isinstance(error, CorruptBatchError) and offset <= self.partition.high_watermark:
             if not self._repairing:
                 self._repairing = True
                 self.partition.role.spawn(partial(self._send_when_repaired, offset))
-        elif not isinstance(error, LogClosedError):  # then another role is about to begin
-            # No other replica can be asked for messages that are not committed. One that has them can lead.
+        elif not isinstance(error, LogClosedError):  # a closed log means that the role is changing
+            # Uncommitted messages cannot be repaired from other replicas, so let another replica lead.
             self.partition.fail(f"the data for its followers cannot be read: {error}")
         return 0, False
 
@@ -497,10 +492,10 @@ class Followers:
         with isolated(self.partition):
             repaired = await self.partition.repaired(offset, "follower")
             if not repaired:
-                await trio.sleep(LOST_SECONDS)
+                await trio.sleep(REPAIR_RETRY_DELAY)
             self._repairing = False
             if not self.machine.retired:
-                self.offer()  # which asks again if it is still damaged
+                self.offer()  # requests another repair if the log is still damaged
 
     def end(self) -> None:
         self.machine.retire()
@@ -508,12 +503,14 @@ class Followers:
 
 
 def _last_batch(log: Log) -> tuple[Batch, bytes] | None:
-    """Return the batch that was just appended, from the page cache. None leaves it to `read_batches`, which
-    also decrypts, and handles errors."""
+    """Return the batch that was just appended, read from the page cache.
+
+    Returns None if the caller must use `read_batches`, which also decrypts and handles errors.
+    """
     active = log.segments.active
     position = active.last_position
     size = active.end - position
-    if not position or size > MOST_IN_TURN or active.fd < 0 or log.options.encryption:
+    if not position or size > MAX_INLINE_BYTES or active.fd < 0 or log.options.encryption:
         return None
     try:
         payload = active.read(position, size)

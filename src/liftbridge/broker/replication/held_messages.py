@@ -6,10 +6,10 @@ that neither received would be lost. So a leader subscribes in a queue group, of
 to one member. The transfer has these steps:
 
 1. The old leader stops storing messages. It stays subscribed and holds new ones (`PartitionSink.holding`).
-2. The new leader asks it for the queue group (`join`) and subscribes in it. Each message now reaches one of
-the two. The new leader holds its messages too.
-3. The new leader asks for the held messages (`take`). The old one unsubscribes, waits for messages on their
-way, and sends everything. The new leader stores that, and then its own messages.
+2. The new leader requests the queue group (`join`) and subscribes in it. Each message now reaches one of the
+   two. The new leader holds its messages too.
+3. The new leader requests the held messages (`take`). The old leader unsubscribes, waits for messages in
+   flight, and sends everything. The new leader stores these messages first and then its own.
 
 A leader that was declared dead holds nothing, and its successor uses a new queue group. Otherwise NATS would
 still give messages to a broker that does not respond.
@@ -17,7 +17,7 @@ still give messages to a broker that does not respond.
 Invariants:
 - A message that NATS delivers to either leader is stored once, as long as both are alive and connected.
 - A new leader waits for its predecessor only for a short time.
-- Messages that nobody asks for are dropped, counted and logged. This server does not ack them.
+- Held messages that no successor requests are dropped, counted and logged, and are never acked.
 """
 
 from __future__ import annotations
@@ -43,20 +43,20 @@ from liftbridge.proto import internal_pb2
 
 JOIN = "succession.join"
 TAKE = "succession.take"
-# The maximum size of the messages in one answer. A larger partition is sent alone.
-MAX_ANSWER_BYTES = 16 << 20
+# The maximum size of the messages in one response. A partition that holds more is sent on its own.
+MAX_RESPONSE_BYTES = 16 << 20
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
 @dataclass(eq=False)
-class _Held:
+class _HeldPartition:
     """The held messages of a partition.
 
     Attributes:
-        sids, group: the subscriptions and their queue group. `sids` is empty when they have ended.
-        messages: the messages that have arrived until then.
-        until: when they are dropped.
+        sids, group: the NATS subscriptions and their queue group. `sids` is empty after unsubscribing.
+        messages: the messages that arrived before unsubscribing.
+        until: the deadline at which they are dropped.
         taken: set when they were taken or dropped.
     """
 
@@ -69,7 +69,7 @@ class _Held:
     taken: trio.Event = field(default_factory=trio.Event)
 
 
-class _Batch:
+class _RequestBatch:
     """Partitions that are requested together."""
 
     def __init__(self) -> None:
@@ -78,24 +78,24 @@ class _Batch:
         self.over = False
 
 
-class _Batcher:
-    """Combines requests of one kind to one broker: those that arrive during a request share the next one."""
+class _RequestBatcher:
+    """Batches requests to one broker: those that arrive while one is in flight are sent together next."""
 
     def __init__(
         self,
         ask: Callable[[Sequence[PartitionKey]], Awaitable[Mapping[PartitionKey, internal_pb2.PartitionLeft]]],
     ):
         self._ask = ask
-        self._turn = trio.Lock()
-        self._next = _Batch()
+        self._lock = trio.Lock()
+        self._next = _RequestBatch()
 
     async def ask(self, key: PartitionKey) -> internal_pb2.PartitionLeft | None:
         """Return the answer for a partition. None if the broker holds nothing or does not answer."""
         mine = self._next
         mine.keys.append(key)
-        async with self._turn:
+        async with self._lock:
             if not mine.over:
-                self._next = _Batch()
+                self._next = _RequestBatch()
                 mine.over = True
                 with trio.CancelScope(shield=True):  # other callers wait for this answer too
                     mine.answer = await self._ask(mine.keys)
@@ -127,10 +127,10 @@ class HeldMessages:
         self._acks = acks
         self._ask = ask
         self._linked = linked
-        self._held: dict[PartitionKey, _Held] = {}
+        self._held: dict[PartitionKey, _HeldPartition] = {}
         self._finishing = trio.Lock()
-        self._news = trio.Event()
-        self._batchers: dict[tuple[str, str], _Batcher] = {}
+        self._wakeup = trio.Event()
+        self._batchers: dict[tuple[str, str], _RequestBatcher] = {}
         self.dropped = 0  # the size of all dropped messages
 
     def is_alive(self, broker: str) -> bool:
@@ -143,11 +143,11 @@ class HeldMessages:
         self, key: PartitionKey, name: str, sink: PartitionSink, sids: Sequence[int], group: str
     ) -> None:
         """Hold new messages of a partition until its new leader asks for them."""
-        assert key not in self._held, f"{name} leads again without its held messages"
+        assert key not in self._held, f"{name} still has held messages from an earlier handover"
         sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        self._held[key] = _Held(name, sink, sids, group, expiry)
-        self._news.set()
+        self._held[key] = _HeldPartition(name, sink, sids, group, expiry)
+        self._wakeup.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
         """Wait until the held messages of some partitions were taken or dropped."""
@@ -173,19 +173,19 @@ class HeldMessages:
         return held.messages
 
     def add(self, key: PartitionKey, messages: bytes) -> None:
-        """Hold messages of an earlier leader that came too late for this one. The next leader gets them."""
+        """Add messages of an earlier leader that arrived after this broker stopped leading, too."""
         held = self._held.get(key)
         if held is not None:
             held.messages = messages + held.messages
         elif messages:
             self.dropped += len(messages)
             logger.warning(
-                "%d bytes of held messages came after the next change of leader, and are lost",
+                "%d bytes of held messages are lost, because they arrived after another leader change",
                 len(messages),
             )
 
-    async def _finish(self, partitions: Iterable[_Held]) -> None:
-        """End subscriptions, and wait for messages on their way."""
+    async def _finish(self, partitions: Iterable[_HeldPartition]) -> None:
+        """Unsubscribe, and collect the messages that were still in flight."""
         with trio.CancelScope(shield=True):
             async with self._finishing:
                 open_ones = [held for held in partitions if held.sids]
@@ -197,13 +197,13 @@ class HeldMessages:
                     held.messages += held.sink.take_held()
                     self._send_refusals(held)
 
-    def _send_refusals(self, held: _Held) -> None:
-        """Send negative acks for messages that exceeded the limit of held ones."""
+    def _send_refusals(self, held: _HeldPartition) -> None:
+        """Send negative acks for the messages that did not fit in the holding buffer."""
         refusals = held.sink.refusals()
         if refusals:
             self._acks.enqueue(refusals)
 
-    def _expire(self, held: _Held) -> None:
+    def _expire(self, held: _HeldPartition) -> None:
         if held.sids:
             for sid in held.sids:
                 self._ingest.unsubscribe(sid)
@@ -220,19 +220,19 @@ class HeldMessages:
             )
 
     async def run(self) -> None:
-        """Drop messages that nobody asks for, until cancelled."""
+        """Drop held messages when they expire, until cancelled."""
         while True:
-            self._news = trio.Event()
+            self._wakeup = trio.Event()
             now = trio.current_time()
             for key, held in [*self._held.items()]:
                 if held.until <= now:
                     del self._held[key]
                     self._expire(held)
             with trio.move_on_at(min((held.until for held in self._held.values()), default=float("inf"))):
-                await self._news.wait()
+                await self._wakeup.wait()
 
     async def answer_join(self, payload: bytes) -> bytes:
-        """Tell a new leader the queue groups of partitions. Raises OperationError."""
+        """Respond to a new leader with the queue groups of the partitions. Raises OperationError."""
         keys = await self._asked(payload)
         answer = internal_pb2.PartitionsLeft()
         for key in keys:
@@ -252,7 +252,7 @@ class HeldMessages:
             if held is None:
                 continue
             size += len(held.messages)
-            if size > MAX_ANSWER_BYTES and size > len(held.messages):
+            if size > MAX_RESPONSE_BYTES and size > len(held.messages):
                 answer.partitions.add(partition=encode_key(key), later=True)
                 continue
             answer.partitions.add(partition=encode_key(key), messages=held.messages)
@@ -286,7 +286,7 @@ class HeldMessages:
             return None
         questions = self._batchers.get((broker, kind))
         if questions is None:
-            questions = _Batcher(partial(self._ask_for, broker, kind))
+            questions = _RequestBatcher(partial(self._ask_for, broker, kind))
             self._batchers[broker, kind] = questions
         return await questions.ask(key)
 
@@ -306,7 +306,7 @@ class HeldMessages:
                 )
         if timeout.cancelled_caught:
             logger.warning(
-                "%s does not say in time which messages of %d partitions it holds", broker, len(keys)
+                "%s did not respond in time about the held messages of %d partitions", broker, len(keys)
             )
         return {
             (uuid.UUID(bytes=each.partition.stream_id), each.partition.partition): each

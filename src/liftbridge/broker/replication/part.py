@@ -1,5 +1,6 @@
-"""The part of the server that copies messages between servers: to followers, to the next leader, and to
-repair damaged logs. It starts before the partitions, which give it their replicas.
+"""The service that copies messages between servers: to followers, to the next leader, and to damaged logs.
+
+It starts before the partitions, which register their replicas with it.
 
 Tests: tests/system/clustering/test_cluster.py, tests/broker/obs/test_obs_endpoint.py.
 """
@@ -24,14 +25,7 @@ from liftbridge.util.prometheus import Families
 
 
 class Replication(Part):
-    """See the module.
-
-    Attributes:
-        replicator: replicates partitions.
-        held_messages: those for the next leader.
-        repairer: repairs damaged logs.
-        stalled_leaders: finds leaders that have stopped to replicate.
-    """
+    """The service that owns the replicator, held messages, log repair and stalled-leader detection."""
 
     def __init__(self, parts: Parts) -> None:
         config, connections, metadata = parts.config.clustering, parts[Connections], parts[Metadata]
@@ -65,18 +59,17 @@ class Replication(Part):
         }
 
     async def start(self) -> None:
-        """Replicate the partitions that will be opened."""
         await self.tasks.start(self.repairer.run)
         await self.tasks.start(self.replicator.run)
         self.tasks.start_soon(self.held_messages.run)
         self.tasks.start_soon(self.stalled_leaders.run)
 
     def use(self, find: Callable[[PartitionKey], Replica | None], spend: Spend) -> RangeComparison:
-        """Answer other servers that ask for messages of replicas. Returns what compares replicas with theirs.
+        """Start serving other servers' requests to read and compare ranges. Returns the comparison.
 
         Args:
-            find: returns a replica of this server.
-            spend: accounts for bytes that are read to compare; blocks.
+            find: returns the local replica of a partition, or None.
+            spend: throttles the reads for comparisons; blocks.
         """
         cluster, broker = self._metadata.cluster, self._metadata.controller.broker
         damaged = partial(self.repairer.report, finder="replica")
@@ -96,5 +89,5 @@ class Replication(Part):
         text = "Damaged ranges that were repaired from other replicas."
         found.counter("log_repairs_total", text, repairer.repaired_ranges)
         found.counter("log_repaired_offsets_total", "Offsets that were repaired.", repairer.repaired_offsets)
-        text = "Offsets that are damaged in the logs of this server, as far as known."
+        text = "Offsets that are known to be damaged in the logs of this server."
         found.gauge("log_damaged_offsets", text, repairer.damaged_offsets)

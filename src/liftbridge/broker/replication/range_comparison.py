@@ -1,9 +1,9 @@
 """Compares the messages of replicas, to find differences that no checksum shows.
 
-The leader asks each in-sync replica for a range of committed offsets and sends a digest of its own messages.
-A replica that has the same only says so. Otherwise it sends the digests of its messages, and the leader
-compares those that both have. Messages that retention or compaction has removed on one side are no
-difference. Files may differ, because each server has its own keys, syncs and times of compaction.
+The leader sends each in-sync replica a digest of a range of committed messages. If the replica's digest
+matches, it only confirms that. Otherwise it returns a digest per message, and the leader compares the
+messages that both have. Messages that retention or compaction has removed on one side do not count as a
+difference. The files cannot be compared directly, because each server encrypts, syncs and compacts its own.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
-from liftbridge.broker.replication.range_transfer import RefusedError, asked_replica
+from liftbridge.broker.replication.range_transfer import RangeRefusedError, asked_replica
 from liftbridge.broker.replication.replica import AskBroker, Replica, encode_key, key_of
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_message
@@ -28,24 +28,23 @@ from liftbridge.proto import internal_pb2
 COMPARE_RANGE = "replicas.compare_range"
 # The messages that are compared at a time, in bytes of the leader's log.
 RANGE_BYTES = 1 << 20
-# A replica that has kept more messages than the leader answers for the first of them.
-MAX_ANSWER_BYTES = 8 << 20
-ANSWER_SECONDS = 60.0
+# A replica that has kept more messages than the leader returns digests only up to this size.
+MAX_RESPONSE_BYTES = 8 << 20
+REQUEST_TIMEOUT = 60.0
 
-# Is called in a worker thread with the number of bytes that were read, and may wait.
+# Called in a worker thread with the number of bytes read. It may block to limit the rate.
 Spend = Callable[[int], None]
 
 
 @dataclass
 class Difference:
-    """Neighbouring offsets whose messages differ between replicas. `groups` are the replicas that agree."""
+    """A range of offsets whose messages differ between replicas. The replicas in each group agree."""
 
     first: int
     last: int
     groups: tuple[tuple[str, ...], ...]
 
     def __str__(self) -> str:
-        """Name the offsets, and who agrees."""
         where = (
             f"offset {self.first}" if self.first == self.last else f"the offsets {self.first} to {self.last}"
         )
@@ -61,7 +60,7 @@ class RangeComparison:
         find: returns the local replica of a partition, or None.
         ask: sends a request to another server.
         spend: limits the rate of reading.
-        damaged: is called with the offset of damage that was met.
+        damaged: called with the offset of any damage that a read finds.
     """
 
     def __init__(
@@ -79,15 +78,15 @@ class RangeComparison:
         self._damaged = damaged
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer the leader of a partition. Raises OperationError if the payload is invalid."""
+        """Handle a leader's comparison request. Raises OperationError if the payload is invalid."""
         question = decode_message(internal_pb2.CompareRange, payload, "a request for a comparison")
         try:
             replica = asked_replica(question, self._broker, self._find)
-        except RefusedError as error:
+        except RangeRefusedError as error:
             return internal_pb2.ComparedRange(refusal=str(error)).SerializeToString()
         answer = internal_pb2.ComparedRange()
         following = min(question.next, replica.data.high_watermark + 1)
-        read = partial(self._read, replica.data.log, question.first, following, MAX_ANSWER_BYTES)
+        read = partial(self._read, replica.data.log, question.first, following, MAX_RESPONSE_BYTES)
         try:
             digests, answer.next = await trio.to_thread.run_sync(read)
         except CorruptBatchError as error:
@@ -113,7 +112,7 @@ class RangeComparison:
     async def compare(self, replica: Replica, first: int, following: int) -> list[Difference]:
         """Compare a range with all in-sync replicas. Returns the differences.
 
-        Replicas that cannot be asked are left out. Raises OSError, LogError.
+        Replicas that do not respond are skipped. Raises OSError, LogError.
         """
         differences: list[Difference] = []
         following = min(following, replica.data.high_watermark + 1)
@@ -122,7 +121,7 @@ class RangeComparison:
                 replica.data.log.reader.digests, first, following, RANGE_BYTES
             )
             await trio.to_thread.run_sync(self._spend, read)
-            found = _Found(self._broker)
+            found = _ComparisonResults(self._broker)
             others = [each for each in replica.model.isr if each != self._broker]
             for broker in others:
                 reached = min(
@@ -133,7 +132,13 @@ class RangeComparison:
         return differences
 
     async def _compare_with(
-        self, broker: str, replica: Replica, first: int, following: int, digests: bytes, found: _Found
+        self,
+        broker: str,
+        replica: Replica,
+        first: int,
+        following: int,
+        digests: bytes,
+        found: _ComparisonResults,
     ) -> int:
         """Compare with one replica. Returns the offset up to which that was possible."""
         question = internal_pb2.CompareRange(
@@ -145,7 +150,7 @@ class RangeComparison:
         )
         answer = internal_pb2.ComparedRange()
         try:
-            with trio.fail_after(ANSWER_SECONDS):
+            with trio.fail_after(REQUEST_TIMEOUT):
                 answer.ParseFromString(await self._ask(broker, COMPARE_RANGE, question.SerializeToString()))
         except (UnreachableError, LostError, DecodeError, trio.TooSlowError):
             found.silent.add(broker)
@@ -163,8 +168,8 @@ class RangeComparison:
 
 
 @dataclass
-class _Found:
-    """The digests that differ from those of the leader, by offset.
+class _ComparisonResults:
+    """The replicas' responses for one range, with the digests that differ from the leader's by offset.
 
     Attributes:
         answers: the digests of the replicas that do not have the same messages as the leader.
@@ -178,7 +183,7 @@ class _Found:
     silent: set[str] = field(default_factory=set)
 
     def add_to(self, differences: list[Difference], brokers: list[str], following: int) -> None:
-        """Add the differences in front of an offset."""
+        """Append the differences below the offset `following`, merging adjacent ones."""
         answering = [each for each in brokers if each not in self.silent]
         for offset in sorted(each for each in self.own if each < following):
             groups = self._groups(offset, answering, self.others[offset])
@@ -201,7 +206,7 @@ class _Found:
 
 
 def _has(digests: bytes, offset: int) -> bool:
-    """Whether the digest of a message is in a list."""
+    """Whether `digests` has an entry for `offset`."""
     offsets = memoryview(digests).cast("q")[::2]
     at = bisect_left(offsets, offset)
     return at < len(offsets) and offsets[at] == offset

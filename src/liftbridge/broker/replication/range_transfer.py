@@ -1,10 +1,10 @@
 """Transfers ranges of offsets between the replicas of a partition, for the repair of damaged logs.
 
-A replica answers only with what is certain: committed offsets that are undamaged in its log, while it is in
-sync and in the leader epoch of the question. It names the parts that are damaged there too.
+A replica serves only committed, undamaged offsets, and only while it is in sync and in the leader epoch of
+the request. It also reports which parts of the range are damaged in its own log.
 
-An answer has about `ANSWER_BYTES`. A larger batch is sent in several answers. Its checksum shows whether they
-belong together.
+A response has about `RESPONSE_BYTES`. A larger batch is split over several responses, and its checksum shows
+whether the fragments belong together.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from liftbridge.log import LogError, Piece, read_range
 from liftbridge.proto import internal_pb2
 
 READ_RANGE = "replicas.read_range"
-ANSWER_BYTES = 2 << 20
+RESPONSE_BYTES = 2 << 20
 
 
-class RefusedError(Exception):
-    """A replica does not answer with a range now, or its answer is unusable. The text has the reason."""
+class RangeRefusedError(Exception):
+    """A replica refused a range request, or its response is unusable. The message gives the reason."""
 
 
 class RangeSource:
-    """Answers the questions of other replicas.
+    """Serves ranges of the local logs to replicas that are repairing theirs.
 
     Arguments:
         broker: the id of this server.
         find: returns the local replica of a partition, or None.
-        damaged: is called with the offset of damage that a question has shown.
+        damaged: called with the offset of any damage that a read finds.
     """
 
     def __init__(
@@ -49,14 +49,14 @@ class RangeSource:
         self._damaged = damaged
 
     async def answer(self, payload: bytes) -> bytes:
-        """Answer another server. Raises OperationError if the payload is invalid."""
+        """Handle a `ReadRange` request. Raises OperationError if the payload is invalid."""
         question = decode_message(internal_pb2.ReadRange, payload, "a request for a range")
         try:
             replica = asked_replica(question, self._broker, self._find)
             following = min(question.next, replica.data.high_watermark + 1)
-            read = partial(read_range, replica.data.log, question.first, following, ANSWER_BYTES)
+            read = partial(read_range, replica.data.log, question.first, following, RESPONSE_BYTES)
             pieces = await trio.to_thread.run_sync(read)
-        except RefusedError as error:
+        except RangeRefusedError as error:
             return _refusal(str(error))
         except (OSError, LogError) as error:
             return _refusal(f"{self._broker} cannot read them: {error}")
@@ -71,20 +71,22 @@ def asked_replica(
     broker: str,
     find: Callable[[PartitionKey], Replica | None],
 ) -> Replica:
-    """Return the replica here that is asked for a range. Raises RefusedError if it cannot answer now."""
+    """Return the local replica that can serve a range request. Raises RangeRefusedError."""
     replica = find(decode_key(question.partition))
     if replica is None:
-        raise RefusedError(f"{broker} has no replica of the partition")
+        raise RangeRefusedError(f"{broker} has no replica of the partition")
     model, committed = replica.model, replica.data.high_watermark
     if model.leader_epoch != question.leader_epoch:
-        raise RefusedError(f"{broker} is in leader epoch {model.leader_epoch}, not {question.leader_epoch}")
+        raise RangeRefusedError(
+            f"{broker} is in leader epoch {model.leader_epoch}, not {question.leader_epoch}"
+        )
     if not replica.readable or broker not in model.isr:
-        raise RefusedError(f"{broker} is not in sync")
+        raise RangeRefusedError(f"{broker} is not in sync")
     if question.first > committed or question.next < question.first:
-        raise RefusedError(f"{broker} knows only that offsets up to {committed} are committed")
+        raise RangeRefusedError(f"{broker} knows only that offsets up to {committed} are committed")
     start = replica.data.log.start_offset
     if replica.leader_start <= question.first < start and model.leader != broker:
-        raise RefusedError(f"{broker} has no offsets below {start}")
+        raise RangeRefusedError(f"{broker} has no offsets below {start}")
     return replica
 
 
@@ -95,9 +97,9 @@ def _refusal(reason: str) -> bytes:
 def _encode(pieces: list[Piece], skip: int) -> bytes:
     answer = internal_pb2.RangeAnswer()
     first = pieces[0]
-    if len(first.batches) > 2 * ANSWER_BYTES:
+    if len(first.batches) > 2 * RESPONSE_BYTES:
         answer.size = len(first.batches)
-        part = first.batches[skip : skip + ANSWER_BYTES]
+        part = first.batches[skip : skip + RESPONSE_BYTES]
         answer.pieces.add(first=first.first, next=first.next_offset, batches=part)
         return answer.SerializeToString()
     for piece in pieces:
@@ -108,9 +110,9 @@ def _encode(pieces: list[Piece], skip: int) -> bytes:
 
 
 async def ask_range(ask: AskBroker, broker: str, replica: Replica, first: int, following: int) -> list[Piece]:
-    """Ask a broker for the offsets from `first` on and below `following`. Returns the beginning of them.
+    """Request the offsets from `first` up to `following` from a broker. The result may be only a prefix.
 
-    Raises RefusedError, UnreachableError, LostError.
+    Raises RangeRefusedError, UnreachableError, LostError.
     """
     question = internal_pb2.ReadRange(
         partition=encode_key(key_of(replica)),
@@ -125,9 +127,9 @@ async def ask_range(ask: AskBroker, broker: str, replica: Replica, first: int, f
         try:
             answer.ParseFromString(await ask(broker, READ_RANGE, question.SerializeToString()))
         except DecodeError as error:
-            raise RefusedError(f"the answer of {broker} is unreadable: {error}") from error
+            raise RangeRefusedError(f"the answer of {broker} is unreadable: {error}") from error
         if answer.refusal:
-            raise RefusedError(answer.refusal)
+            raise RangeRefusedError(answer.refusal)
         pieces = [Piece(each.first, each.next, each.batches, each.damaged) for each in answer.pieces]
         _check(broker, pieces, first, following)
         if not answer.size:
@@ -136,15 +138,17 @@ async def ask_range(ask: AskBroker, broker: str, replica: Replica, first: int, f
         if len(begun) >= answer.size:
             return [Piece(first, pieces[0].next_offset, begun)]
         if not pieces[0].batches:
-            raise RefusedError(f"the answer of {broker} ends after {len(begun)} of {answer.size} bytes")
+            raise RangeRefusedError(f"the answer of {broker} ends after {len(begun)} of {answer.size} bytes")
 
 
 def _check(broker: str, pieces: list[Piece], first: int, following: int) -> None:
-    """Raise RefusedError unless the pieces are the beginning of the range."""
+    """Raise RangeRefusedError unless the pieces are the beginning of the range."""
     place = first
     for piece in pieces:
         if piece.first != place or not place <= piece.next_offset <= following:
-            raise RefusedError(f"the answer of {broker} is not about the offsets {first} to {following - 1}")
+            raise RangeRefusedError(
+                f"the response of {broker} does not cover the offsets {first} to {following - 1}"
+            )
         place = piece.next_offset
     if not pieces or (place == first < following):
-        raise RefusedError(f"the answer of {broker} is empty")
+        raise RangeRefusedError(f"the answer of {broker} is empty")

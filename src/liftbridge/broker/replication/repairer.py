@@ -1,12 +1,11 @@
 """Repairs damaged logs with the messages of other replicas.
 
-Whatever finds damage reports it here: the start of a partition, readers, followers that fetch, the cleaner,
-and other replicas that ask for a range. A partition with damage has a task that fetches the damaged offsets
-from in-sync replicas, the leader first, and puts them into the log (`log/range_repair.py`). If several
-replicas are damaged in different places, the parts complement each other.
+Every component that finds damage reports it here (see `FINDERS`). Each damaged partition gets a task that
+fetches the damaged offsets from in-sync replicas, the leader first, and writes them to the log
+(`log/range_repair.py`). If several replicas are damaged in different places, their intact parts are combined.
 
-Readers wait for the repair (`repaired`). They get an error if no replica has the offsets, or if none that may
-have them answers in time. The task tries again as long as the partition is open.
+Readers wait for the repair (`repaired`). They get an error if no replica has the offsets, or if no replica
+that may have them responds in time. The task retries as long as the partition is open.
 
 Invariants:
 - Only in-sync replicas are asked, and only for committed offsets.
@@ -26,34 +25,35 @@ from functools import partial
 import trio
 
 from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
-from liftbridge.broker.replication.range_transfer import RefusedError, ask_range
+from liftbridge.broker.replication.range_transfer import RangeRefusedError, ask_range
 from liftbridge.broker.replication.replica import AskBroker, Replica
 from liftbridge.log import Copied, Damage, LogClosedError, LogError, ReceivedBatches
+from liftbridge.util.backoff import Backoff
 
-# How long a reader waits. All servers of a cluster may have just started.
-WAIT_SECONDS = 30.0
-ANSWER_SECONDS = 10.0
-FIRST_PAUSE = 0.1
-LONGEST_PAUSE = 60.0
-# The size of the messages that are fetched before they are put into the log.
+# How long a reader waits for a repair. It allows for all servers of the cluster having just started.
+READER_TIMEOUT = 30.0
+REQUEST_TIMEOUT = 10.0
+FIRST_RETRY_DELAY = 0.1
+MAX_RETRY_DELAY = 60.0
+# At most this many bytes are fetched before they are written to the log.
 MAX_FETCHED_BYTES = 64 << 20
-REPAIRS_AT_ONCE = 2
-# What finds damage: the start of a partition, a reader, the leader for a follower, the cleaner, the scrubber,
-# and another replica that has asked for a range.
+MAX_CONCURRENT_REPAIRS = 2
+# The components that find damage: opening a partition, a reader, the leader reading for a follower, the
+# cleaner, the scrubber, and a range request from another replica.
 FINDERS = ("start", "reader", "follower", "cleaner", "scrub", "replica")
-# How many ranges the description of a problem names.
+# The maximum number of damaged ranges listed in a problem description.
 MAX_NAMED = 3
 
 logger = logging.getLogger("liftbridge.partition")
 
 
 @dataclass(eq=False)
-class _Finding:
+class _SegmentDamage:
     """Damage in one segment.
 
     Attributes:
-        finder: the part of the server that has found it.
-        damage: what is damaged. None until the segment was examined.
+        finder: the component that found it, one of `FINDERS`.
+        damage: the damaged ranges. None until the segment has been examined.
         lost: whether no replica has these offsets.
     """
 
@@ -63,50 +63,50 @@ class _Finding:
 
 
 @dataclass(eq=False)
-class _Case:
-    """The damage of a partition.
+class _PartitionRepair:
+    """The known damage of one partition and the state of its repair task.
 
     Attributes:
-        findings: by an offset in the segment.
+        findings: one per damaged segment, keyed by an offset in that segment.
         logged: the ranges that were logged.
-        changed: is set, and replaced, after each attempt.
-        reported: is set when something new was reported.
-        scope: of the running task.
+        changed: set and replaced after each repair attempt.
+        reported: set when new damage is reported.
+        scope: the cancel scope of the running repair task.
     """
 
     partition: Replica
-    findings: dict[int, _Finding] = field(default_factory=dict)
+    findings: dict[int, _SegmentDamage] = field(default_factory=dict)
     logged: set[tuple[str, int, int]] = field(default_factory=set)
     changed: trio.Event = field(default_factory=trio.Event)
     reported: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope | None = None
 
-    def at(self, offset: int) -> _Finding | None:
-        """Return the finding because of which an offset cannot be read, or None."""
+    def at(self, offset: int) -> _SegmentDamage | None:
+        """Return the finding that makes `offset` unreadable, or None."""
         for place, finding in self.findings.items():
             if place == offset if finding.damage is None else _covers(finding.damage, offset):
                 return finding
         return None
 
     def replace(self, offset: int, examined: Sequence[Damage], left: Iterable[Damage], *, lost: bool) -> None:
-        """Take over what is left of the damage that was found at an offset."""
+        """Replace the finding at `offset` with the damage that is `left` after a repair attempt."""
         finder = self.findings.pop(offset).finder
         for place, other in list(self.findings.items()):
             if other.damage is not None and all(_overlap(each, examined) for each in other.damage):
                 del self.findings[place]
         for each in left:
-            finding = self.findings.setdefault(int(each.path.stem), _Finding(finder, [], lost))
-            if finding.damage is not None:  # else it is still to be examined
+            finding = self.findings.setdefault(int(each.path.stem), _SegmentDamage(finder, [], lost))
+            if finding.damage is not None:  # otherwise the segment has yet to be examined
                 finding.damage.append(each)
 
 
 @dataclass
-class _Fetched:
-    """What other replicas have of damaged ranges.
+class _FetchedRanges:
+    """The data that one repair attempt has fetched from other replicas.
 
     Attributes:
-        copied: in the order of the offsets.
-        sources: the brokers that it is from.
+        copied: the fetched ranges, in offset order.
+        sources: the brokers that supplied them.
         unanswered: the replicas that may have more, and why they have not answered.
     """
 
@@ -124,8 +124,8 @@ class Repairer:
         ask: sends a request to another server.
 
     Attributes:
-        found: the number of damaged ranges by what has found them.
-        repaired_ranges, repaired_offsets: how many were repaired.
+        found: the number of damaged ranges, by the component that found them.
+        repaired_ranges, repaired_offsets: counters of successful repairs.
     """
 
     def __init__(self, broker: str, ask: AskBroker) -> None:
@@ -134,10 +134,10 @@ class Repairer:
         self.repaired_offsets = 0
         self._broker = broker
         self._ask = ask
-        self._cases: dict[Replica, _Case] = {}
+        self._cases: dict[Replica, _PartitionRepair] = {}
         self._busy: dict[Replica, trio.Event] = {}  # set when the running thread has ended
         self._nursery: trio.Nursery | None = None
-        self._limit = trio.Semaphore(REPAIRS_AT_ONCE)
+        self._limit = trio.Semaphore(MAX_CONCURRENT_REPAIRS)
 
     @property
     def damaged_offsets(self) -> int:
@@ -154,26 +154,26 @@ class Repairer:
             case = self._case(partition)
             for each in damage:
                 self._log(case, each, "start")
-                finding = case.findings.setdefault(int(each.path.stem), _Finding("start", []))
+                finding = case.findings.setdefault(int(each.path.stem), _SegmentDamage("start", []))
                 finding.damage = [*(finding.damage or ()), each]
             self._describe(case)
             self._begin(case)
 
     def report(self, partition: Replica, offset: int, finder: str) -> None:
-        """Report that the log is damaged at an offset. `finder` is the part of the server that has met it."""
+        """Report that the log is damaged at an offset. `finder` is one of `FINDERS`."""
         case = self._case(partition)
         if case.at(offset) is None:
-            case.findings[offset] = _Finding(finder)
+            case.findings[offset] = _SegmentDamage(finder)
             case.reported.set()
         self._begin(case)
 
     async def repaired(self, partition: Replica, offset: int, finder: str) -> bool:
-        """Report damage, and wait until it is repaired. Returns False if it is not."""
+        """Report damage and wait for its repair. Returns whether it was repaired in time."""
         self.report(partition, offset, finder)
         if len(partition.model.replicas) < 2:
             return False
         case = self._cases[partition]
-        with trio.move_on_after(WAIT_SECONDS):
+        with trio.move_on_after(READER_TIMEOUT):
             while self._cases.get(partition) is case and (finding := case.at(offset)) is not None:
                 if finding.lost:
                     return False
@@ -181,12 +181,12 @@ class Repairer:
             return case.at(offset) is None
         return False
 
-    def _case(self, partition: Replica) -> _Case:
+    def _case(self, partition: Replica) -> _PartitionRepair:
         if partition not in self._cases:
-            self._cases[partition] = _Case(partition)
+            self._cases[partition] = _PartitionRepair(partition)
         return self._cases[partition]
 
-    def _begin(self, case: _Case) -> None:
+    def _begin(self, case: _PartitionRepair) -> None:
         if self._nursery is not None and case.scope is None:
             case.scope = trio.CancelScope()
             self._nursery.start_soon(self._work, case)
@@ -218,22 +218,22 @@ class Repairer:
             finally:
                 self._nursery = None
 
-    async def _work(self, case: _Case) -> None:
+    async def _work(self, case: _PartitionRepair) -> None:
         """Repair a partition until nothing is left to do."""
         assert case.scope is not None, "`_begin` has created it"
-        partition, pause = case.partition, FIRST_PAUSE
+        partition, backoff = case.partition, Backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         try:
             with case.scope:
                 while case.findings:
                     await partition.ready.wait()
                     case.reported = trio.Event()
                     if await self._repair_all(case):
-                        pause = FIRST_PAUSE
+                        backoff.reset()
                         continue
-                    with trio.move_on_after(pause if len(partition.model.replicas) > 1 else math.inf):
+                    delay = backoff.next_delay()
+                    with trio.move_on_after(delay if len(partition.model.replicas) > 1 else math.inf):
                         await case.reported.wait()
-                    pause = min(2 * pause, LONGEST_PAUSE)
-        except Exception:  # a defect must affect one partition only
+        except Exception:  # a bug must affect only this partition
             logger.exception("%s: the repair of its log has failed", partition)
         finally:
             case.scope = None
@@ -241,8 +241,8 @@ class Repairer:
             if self._cases.get(partition) is case:
                 del self._cases[partition]
 
-    async def _repair_all(self, case: _Case) -> bool:
-        """Look at everything that was reported. Returns whether something was settled."""
+    async def _repair_all(self, case: _PartitionRepair) -> bool:
+        """Try to repair every finding once. Returns whether any progress was made."""
         settled = False
         for offset in list(case.findings):
             if offset in case.findings:
@@ -250,7 +250,7 @@ class Repairer:
                     async with self._limit:
                         settled |= await self._repair(case, offset)
                 except LogClosedError:
-                    return False  # it is being closed, or opened again
+                    return False  # the log is being closed or reopened
                 except (OSError, LogError) as error:
                     self._note_failure(case.partition, error)
             case.changed.set()
@@ -261,13 +261,13 @@ class Repairer:
         if partition.data.log.failed is not None:
             partition.data.fail(f"the log failed: {error}")
         else:
-            logger.error("%s: the repair of its log will be repeated: %s", partition, error)
+            logger.error("%s: the repair of its log will be retried: %s", partition, error)
 
-    async def _repair(self, case: _Case, offset: int) -> bool:
-        """Repair the segment with an offset. Returns whether something was settled."""
+    async def _repair(self, case: _PartitionRepair, offset: int) -> bool:
+        """Repair the segment that contains `offset`. Returns whether any progress was made."""
         partition, log = case.partition, case.partition.data.log
         if log.failed is not None:
-            return False  # it is about to be opened again
+            return False  # the log is about to be reopened
         damage = left = await self._in_thread(partition, partial(log.reader.damage_at, offset))
         for each in damage:
             self._log(case, each, case.findings[offset].finder)
@@ -276,7 +276,7 @@ class Repairer:
         if fetched.copied or (not alone and any(each.first_offset == each.next_offset for each in damage)):
             left = await self._in_thread(partition, partial(log.maintenance.fill, offset, fetched.copied))
             self._log_repaired(partition, damage, left, fetched)
-        # Damage that the repair itself has found was not asked for yet.
+        # Damage discovered by the repair itself has not been requested from other replicas yet.
         found_since = [each for each in left if not _overlap(each, damage)]
         lost = not found_since and not fetched.unanswered and fetched.size < MAX_FETCHED_BYTES
         case.replace(offset, damage, left, lost=lost)
@@ -292,9 +292,9 @@ class Repairer:
 
     # -- fetching ----------------------------------------------------------------------------------------
 
-    async def _fetch(self, partition: Replica, damage: Sequence[Damage]) -> _Fetched:
+    async def _fetch(self, partition: Replica, damage: Sequence[Damage]) -> _FetchedRanges:
         """Fetch damaged ranges from the replicas in sync."""
-        model, fetched = partition.model, _Fetched()
+        model, fetched = partition.model, _FetchedRanges()
         others = [each for each in model.replicas if each != self._broker]
         in_sync = [each for each in others if each in model.isr]
         sources = sorted(in_sync, key=lambda each: each != model.leader)
@@ -312,14 +312,14 @@ class Repairer:
         return fetched
 
     async def _read(
-        self, partition: Replica, source: str, part: tuple[int, int], fetched: _Fetched
+        self, partition: Replica, source: str, part: tuple[int, int], fetched: _FetchedRanges
     ) -> list[tuple[int, int]]:
         """Fetch a range from one replica. Returns the parts that it does not have."""
         place, following = part
         missing = []
         while fetched.size < MAX_FETCHED_BYTES:
             try:
-                with trio.fail_after(ANSWER_SECONDS):
+                with trio.fail_after(REQUEST_TIMEOUT):
                     pieces = await ask_range(self._ask, source, partition, place, following)
                 for piece in pieces:
                     if piece.damaged:
@@ -329,8 +329,8 @@ class Repairer:
                     fetched.copied.append(Copied(piece.first, piece.next_offset, batches))
                     fetched.sources[source] = None
                     fetched.size += len(piece.batches)
-            except (RefusedError, UnreachableError, LostError, ValueError, trio.TooSlowError) as error:
-                fetched.unanswered[source] = str(error) or f"no answer within {ANSWER_SECONDS:g} seconds"
+            except (RangeRefusedError, UnreachableError, LostError, ValueError, trio.TooSlowError) as error:
+                fetched.unanswered[source] = str(error) or f"no answer within {REQUEST_TIMEOUT:g} seconds"
                 return [*missing, (place, following)]
             place = pieces[-1].next_offset
             if place >= following:
@@ -339,7 +339,7 @@ class Repairer:
 
     # -- reporting ---------------------------------------------------------------------------------------
 
-    def _log(self, case: _Case, damage: Damage, finder: str) -> None:
+    def _log(self, case: _PartitionRepair, damage: Damage, finder: str) -> None:
         """Log and count damage, once."""
         key = damage.path.name, damage.first_offset, damage.next_offset
         if key not in case.logged:
@@ -348,20 +348,20 @@ class Repairer:
             logger.error("%s: %s", case.partition, damage)
 
     def _log_repaired(
-        self, partition: Replica, damage: Sequence[Damage], left: Sequence[Damage], fetched: _Fetched
+        self, partition: Replica, damage: Sequence[Damage], left: Sequence[Damage], fetched: _FetchedRanges
     ) -> None:
         repaired = [each for each in damage if not _overlap(each, left)]
         self.repaired_ranges += len(repaired)
         self.repaired_offsets += max(0, _size(damage) - _size(left))
         for each in repaired:
-            what = "the damage that cost no offset is"
+            what = "damage that affected no message is"
             if each.next_offset > each.first_offset:
                 what = f"the offsets {each.first_offset} to {each.next_offset - 1} are"
-            source = " and ".join(fetched.sources) or "what is there"
+            source = " and ".join(fetched.sources) or "the local data"
             logger.warning("%s: %s repaired from %s in %s", partition, what, source, each.path)
 
-    def _describe(self, case: _Case) -> None:
-        """Describe the damage as a problem of the partition."""
+    def _describe(self, case: _PartitionRepair) -> None:
+        """Publish the remaining damage as a problem of the partition."""
         texts = {
             True: "no replica has the offsets {} undamaged",
             False: "the offsets {} are damaged, and are to come from other replicas",
@@ -392,7 +392,7 @@ def _overlap(damage: Damage, others: Iterable[Damage]) -> bool:
 
 
 def _named(damage: Sequence[Damage]) -> str:
-    """Name the first of some ranges."""
+    """Format the first `MAX_NAMED` damaged ranges for a message."""
     names = [f"{each.first_offset} to {each.next_offset - 1}" for each in damage[:MAX_NAMED]]
     more = f" and {len(damage) - MAX_NAMED} more ranges" if len(damage) > MAX_NAMED else ""
     return ", ".join(names) + more

@@ -1,4 +1,4 @@
-"""The replicas of this server, as replication uses them."""
+"""The interfaces through which replication and repair use the local replicas of partitions."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ AskBroker = Callable[[str, str, bytes], Awaitable[bytes]]
 logger = logging.getLogger("liftbridge.replication")
 
 
-class Role(Protocol):
-    """What a replica does, as replication informs it (`broker/partitions/role.py`)."""
+class ReplicaRoleCallbacks(Protocol):
+    """The callbacks of a replica's leader or follower role (`broker/partitions/role.py`)."""
 
     @property
     def acks_wait(self) -> bool:
         """Whether messages wait for an ack."""
 
     def advanced(self) -> None:
-        """More may be committed, or more acks may be sent."""
+        """Handle a possible advance of the high watermark or of the ack limits."""
 
     def written(self) -> None:
-        """Batches of the leader were appended."""
+        """Handle batches that were appended from the leader."""
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task that is cancelled with the role."""
@@ -47,19 +47,17 @@ class ReplicaLog(Protocol):
     high_watermark: int
 
     @property
-    def log(self) -> Log:
-        """The open log."""
+    def log(self) -> Log: ...
 
     @property
-    def role(self) -> Role:
-        """What the replica does."""
+    def role(self) -> ReplicaRoleCallbacks: ...
 
     def truncated(self) -> None:
-        """The end of the log was removed."""
+        """Handle a truncation of the log."""
 
     @property
     def repaired(self) -> Callable[[int, str], Awaitable[bool]]:
-        """Reports a damaged offset and who has met it. Waits, and returns whether it was repaired."""
+        """A function that reports (damaged offset, finder) and returns whether the repair succeeded."""
 
     def fail(self, reason: str, cause: Cause = Cause.WRITE_FAILED) -> None:
         """Take the partition offline, because its log is unusable."""
@@ -73,8 +71,7 @@ class Replica(Protocol):
     ready: trio.Event
 
     @property
-    def data(self) -> ReplicaLog:
-        """Its log and its messages."""
+    def data(self) -> ReplicaLog: ...
 
     @property
     def readable(self) -> bool:
@@ -85,7 +82,7 @@ class Replica(Protocol):
         """The start of the leader's log, as far as a follower knows."""
 
     def damage_changed(self, text: str) -> None:
-        """Describe the damage that is known. An empty text means that there is none."""
+        """Set the description of the replica's known damage; empty if there is none."""
 
 
 def key_of(partition: ReplicaLog | Replica) -> PartitionKey:
@@ -97,12 +94,12 @@ def encode_key(key: PartitionKey) -> internal_pb2.ReplicaId:
 
 
 def decode_key(message: internal_pb2.ReplicaId) -> PartitionKey:
-    """Raises OperationError."""
+    """Decode a partition key. Raises OperationError."""
     return decode_stream_id(message.stream_id), message.partition
 
 
 class isolated:  # noqa: N801 (used like a function; a generator takes four times as long)
-    """Limits the effect of a defect to one partition."""
+    """A context manager that takes one partition offline on an unexpected exception, not the whole server."""
 
     __slots__ = ("_partition",)
 
@@ -117,7 +114,7 @@ class isolated:  # noqa: N801 (used like a function; a generator takes four time
 
 
 def contain(partition: ReplicaLog, error: Exception) -> bool:
-    """Take a partition offline after a defect. Returns False if the error concerns a link instead."""
+    """Take a partition offline after an unexpected error. Returns False, doing nothing, for a link error."""
     if isinstance(error, LinkError):
         return False
     logger.error("%s has failed", partition, exc_info=error)

@@ -1,25 +1,21 @@
-"""Replicates partitions between brokers: sends the batches of leaders, and appends them on followers. The
-protocol core, `liftbridge.core.replication`, makes the decisions.
+"""Replicates partitions between brokers: sends the batches of leaders and appends them on followers.
+
+The protocol core, `liftbridge.core.replication`, makes the decisions.
 
 A broker has one data link to each broker that leads partitions it follows, and accepts one from each broker
-that follows its own. The link carries all these partitions: fetch positions one way, batches and answers the
-other way. Partitions with data to send take turns on the link of each follower
-(`core/replication/credit.py`). So the number of partitions costs no tasks, and a busy partition delays others
-only by its share.
+that follows its own. The link carries all these partitions: fetch positions one way, batches and responses
+the other way. Partitions with data are served round robin (`core/replication/credit.py`), so partitions need
+no tasks of their own, and a busy partition delays others only by its share.
 
-The leader appends a batch and offers it to its followers, while its disk syncs. It reads the batch from the
-page cache as it is stored, and sends it. The follower checks it and appends it unchanged. Then it reports its
-new position, under the sync policy `always` after its own sync. This moves the leader's high watermark, and
-acks are sent. Followers hear of the high watermark with the next batch, or soon.
+The leader appends a batch and sends it to its followers from the page cache, as stored, while its own disk
+syncs. The follower checks the batch, appends it unchanged and reports its new position, after its own sync if
+the sync policy is `always`. This advances the leader's high watermark and releases acks. Followers learn the
+high watermark with the next batch, or after a short delay.
 
-A few messages do all this in the turns that have read them (docs/internals/fast-path.md). The tasks of the
-links do the rest.
+Small amounts of data are handled inline, in the read cycle that received them. Larger amounts go to the
+link's tasks (docs/internals/fast-path.md).
 
-When a link is lost, each partition on it starts a new session. No state about data on its way is kept.
-
-Invariants:
-- The protocol core decides before the log of a partition changes, and is informed afterwards.
-- During a truncation, which runs in a thread, a follower has no session, so nothing is appended.
+When a link is lost, each partition on it starts a new session. No state about data in flight is kept.
 """
 
 from __future__ import annotations
@@ -35,7 +31,7 @@ from liftbridge.broker.datadir.replica_files import held_elsewhere
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.peers import FollowLink, LeadLink, Peers
 from liftbridge.broker.replication.fetcher import Fetcher
-from liftbridge.broker.replication.fill_rate import FillRate
+from liftbridge.broker.replication.fill_rate import CatchUpThrottle
 from liftbridge.broker.replication.followers import FollowerLink, Followers, LedPartitions
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
@@ -49,18 +45,18 @@ from liftbridge.core.replication.lease import Lease
 from liftbridge.core.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# The maximum size that a partition sends per turn. A larger batch is sent alone.
+# The maximum number of bytes that a partition sends per round-robin turn. A larger batch is sent alone.
 READ_BYTES = 256 * 1024
-# The share of the maximum lag after which a follower reports its position in any case. Its link only shows
-# that the broker is alive.
-STATED_SHARE = 2 / 3
-# The minimum interval of these reports, which cover all partitions.
-LEAST_SILENCE_SECONDS = 0.5
+# An idle follower reports its position after this fraction of the maximum lag. An open link alone shows only
+# that its broker is alive.
+IDLE_REPORT_FRACTION = 2 / 3
+# The minimum interval between these periodic reports, which cover all partitions.
+MIN_IDLE_REPORT_INTERVAL = 0.5
 
 logger = logging.getLogger("liftbridge.replication")
 
 
-class _Upstream:
+class _UpstreamBroker:
     """The partitions that this broker follows on one other broker."""
 
     def __init__(self) -> None:
@@ -69,7 +65,7 @@ class _Upstream:
         self.scope = trio.CancelScope()
 
     def receive_batch(self, key: PartitionKey, data: Data, payload: bytes) -> None:
-        """Handle a batch that has come alone."""
+        """Handle a message that consists of a single batch."""
         fetcher = self.fetchers.get(key)
         if fetcher is not None:
             try:
@@ -80,7 +76,7 @@ class _Upstream:
 
 
 class Replicator:
-    """All replication of this broker, while `run` runs."""
+    """Replicates all partitions that this broker leads or follows. Call `run`."""
 
     def __init__(
         self,
@@ -103,11 +99,13 @@ class Replicator:
         self.broker = controller.broker
         self._peers = peers
         self.max_lag = max_lag
-        self._fill_rate = FillRate(fill_rate)
-        self._silence = min(max_lag * STATED_SHARE, max(max_idle, LEAST_SILENCE_SECONDS))
+        self._fill_rate = CatchUpThrottle(fill_rate)
+        self._idle_report_interval = min(
+            max_lag * IDLE_REPORT_FRACTION, max(max_idle, MIN_IDLE_REPORT_INTERVAL)
+        )
         self.lease = lease
         self._led = LedPartitions(controller, lease, max_lag, peers.turn)
-        self._upstreams: dict[str, _Upstream] = {}
+        self._upstreams: dict[str, _UpstreamBroker] = {}
         self._sessions_epoch = 0
         self._sessions: Iterator[int] = iter(())
         self._nursery: trio.Nursery | None = None
@@ -138,7 +136,7 @@ class Replicator:
         fetcher = Fetcher(self, partition, machine, model.leader, epoch)
         upstream = self._upstreams.get(model.leader)
         if upstream is None:
-            upstream = self._upstreams[model.leader] = _Upstream()
+            upstream = self._upstreams[model.leader] = _UpstreamBroker()
             self.spawn(partial(self._follow, model.leader, upstream))
         upstream.fetchers[fetcher.key] = fetcher
         fetcher.connected(upstream.link)
@@ -168,12 +166,12 @@ class Replicator:
             yield from upstream.fetchers.values()
 
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Tell leaders of changed brokers. The controller calls this after it has told the partitions."""
+        """Pass broker changes on to the leaders. The controller calls this after notifying the partitions."""
         if isinstance(operation, BrokerOperation):
             self.spawn(self._led.update_brokers)
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run a task for a partition while `run` runs."""
+        """Start a task in the replicator's nursery, unless the replicator has stopped."""
         if self._nursery is not None:
             self._nursery.start_soon(task)
 
@@ -186,19 +184,19 @@ class Replicator:
             self._peers.lead(self._accept)
             nursery.start_soon(self._led.maintain_isr)
             nursery.start_soon(self._send_positions)
-            nursery.start_soon(self._led.tell_all_committed)
+            nursery.start_soon(self._led.send_delayed_watermarks)
             task_status.started()
             try:
                 await trio.sleep_forever()
             finally:
                 self._nursery = None  # partitions close later, and need no more tasks
 
-    async def _follow(self, leader: str, upstream: _Upstream) -> None:
+    async def _follow(self, leader: str, upstream: _UpstreamBroker) -> None:
         """Keep the link to another leader as long as this broker follows one of its partitions."""
         with upstream.scope:
             await self._peers.follow(leader, partial(self._run_follow_link, upstream))
 
-    async def _run_follow_link(self, upstream: _Upstream, link: FollowLink) -> None:
+    async def _run_follow_link(self, upstream: _UpstreamBroker, link: FollowLink) -> None:
         upstream.link = link
         try:
             async for fetcher in in_slices(upstream.fetchers.values()):
@@ -217,7 +215,10 @@ class Replicator:
                 fetcher.connected(None)
 
     def _receive(
-        self, upstream: _Upstream, link: FollowLink, received: list[tuple[PartitionKey, ToFollower, bytes]]
+        self,
+        upstream: _UpstreamBroker,
+        link: FollowLink,
+        received: list[tuple[PartitionKey, ToFollower, bytes]],
     ) -> None:
         for key, message, payload in received:
             receiver = upstream.fetchers.get(key)
@@ -229,7 +230,7 @@ class Replicator:
     async def _send_positions(self) -> None:
         """Regularly report the positions of all followed partitions, even without progress."""
         while True:
-            await trio.sleep(self._silence)
+            await trio.sleep(self._idle_report_interval)
             for upstream in list(self._upstreams.values()):
                 async for fetcher in in_slices(upstream.fetchers.values()):
                     with isolated(fetcher.partition):
@@ -304,22 +305,22 @@ class Replicator:
             if followers is None:
                 link.turns.remove(key)
                 continue
-            fills = link.broker not in followers.machine.isr.committed
-            if fills and (delay := self._fill_rate.delay(trio.current_time())) > 0:
+            catching_up = link.broker not in followers.machine.isr.committed
+            if catching_up and (delay := self._fill_rate.delay(trio.current_time())) > 0:
                 link.turns.remove(key)
                 self._offer_later(follower, key, delay)
                 continue
             sent, more = await followers.send(follower, min(size, READ_BYTES))
             link.turns.sent(key, sent, more=more)
-            if fills:
+            if catching_up:
                 self._fill_rate.sent(sent, trio.current_time())
             await trio.lowlevel.checkpoint()
 
     def _send_in_turn(self, link: LeadLink) -> None:
-        """Send what little there is to send, and leave the rest to the task of the link."""
+        """Send small amounts of queued data inline, and wake the link's task for the rest."""
         follower = self._led.links.get(link)
         if follower is None:
-            return  # the link was lost in this turn
+            return  # the link was lost during this read cycle
         for _ in range(PARTITIONS_PER_SLICE):
             if follower.wake.is_set() or (turn := link.turns.next()) is None:
                 return
@@ -328,15 +329,17 @@ class Replicator:
             if followers is None:
                 link.turns.remove(key)
                 continue
-            fills = link.broker not in followers.machine.isr.committed  # that has a rate, and may wait
-            sent = None if fills else followers.send_at_once(follower, min(size, READ_BYTES))
+            catching_up = (
+                link.broker not in followers.machine.isr.committed
+            )  # throttled, so it may have to wait
+            sent = None if catching_up else followers.send_at_once(follower, min(size, READ_BYTES))
             if sent is None:
                 break
             link.turns.sent(key, sent[0], more=sent[1])
         follower.wake.set()
 
     def _offer_later(self, follower: FollowerLink, key: PartitionKey, delay: float) -> None:
-        """Give a partition its next turn when the rate for replicas that are not in sync allows it."""
+        """Requeue a throttled partition after `delay` seconds."""
 
         async def offer() -> None:
             await trio.sleep(delay)
@@ -358,7 +361,7 @@ class Replicator:
         return others and held_elsewhere(model, self._controller.state.brokers, self.broker)
 
     def withdraw(self, partition: ReplicaLog, *, lost: bool) -> None:
-        """Let other replicas lead instead of this one, which is unusable."""
+        """Ask the controller to take this unusable replica out of service, so that another one leads."""
         if len(partition.model.replicas) > 1:
             self.spawn(partial(self._withdraw, partition, lost))
 
@@ -367,4 +370,4 @@ class Replicator:
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
-            logger.warning("%s: the controller does not release this replica: %s", partition, error.text)
+            logger.warning("%s: this replica could not be withdrawn: %s", partition, error.text)

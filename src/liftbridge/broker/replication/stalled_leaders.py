@@ -18,14 +18,14 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 
 # The number of checks within the shorter of the two timeouts.
-LOOKS = 4
+CHECKS_PER_TIMEOUT = 4
 
 
 class StalledLeaderDetector:
     """Checks leaders while `run` runs.
 
     Arguments:
-        fetchers: returns the current ones of all followed partitions.
+        fetchers: returns the fetchers of all followed partitions.
         fetch_timeout, leader_timeout: the timeouts in seconds, 0 for none.
 
     Attributes:
@@ -47,7 +47,7 @@ class StalledLeaderDetector:
     async def run(self) -> None:
         """Check leaders until cancelled."""
         while True:
-            await trio.sleep(min(self._fetch_timeout, self._leader_timeout) / LOOKS)
+            await trio.sleep(min(self._fetch_timeout, self._leader_timeout) / CHECKS_PER_TIMEOUT)
             stalled = {}
             async for fetcher in in_slices(self._fetchers()):
                 now = trio.current_time()

@@ -1,34 +1,34 @@
 """Replication of partitions: pure state machines for a leader and for a follower.
 
-They do not send, store, wait, or read a clock. The broker passes received messages to a machine and does what
-it returns. A machine serves one partition in one role and one leader epoch. A new epoch gets a new machine,
-which inherits no knowledge.
+The state machines do no I/O and read no clock. The broker passes them the messages that it receives and
+carries out the actions that they return. Each serves one partition in one role and one leader epoch. A new
+epoch gets a new state machine, which inherits nothing from the previous one.
 
-The side of the follower:
+On the follower:
 
 1. The partition has a leader in a leader epoch: create a `Follower`. When the link to the leader opens, when
    the machine returns `Refetch`, and after a truncation, send the `FetchPosition` of `Follower.begin()`. It
-   starts a session, and says where the log ends and in which epoch.
-2. `Leader.handle_fetch()` answers with `Accepted`, and then the leader sends data of that session as far as
-   the link has credit (`credit.Link`). Or it answers with `Diverging`, `BeginAt` or `Fenced`.
+   starts a fetch session and reports the end offset and last epoch of the log.
+2. `Leader.handle_fetch()` responds with `Accepted`, after which the leader sends data as long as the link has
+   flow-control credit (`credit.Link`). Otherwise it responds with `Diverging`, `BeginAt` or `Fenced`.
 3. `Follower.receive()` returns what to do with a received message. After an append, call
    `Follower.appended()`.
 4. When the log has grown or was synced, `Follower.progress()` returns a fetch position in the same session,
    or None if there is nothing new. `Follower.position()` always returns one, for each heartbeat of the link.
 
-The side of the leader: write the start of the epoch to the log, then create a `Leader`. After own appends and
-syncs, call `Leader.commit()`; `Leader.acks()` returns which acks may be sent. From time to time, and after
-`handle_fetch()`, call `Leader.propose()`. The controller gets its `IsrChange` in an `AlterIsr` operation, and
-`Leader.resolve()` gets the result. `Leader.metadata()` gets every change of the metadata, and returns whether
-the machine still leads.
+On the leader: write the start of the epoch to the log, then create a `Leader`. After each local append or
+sync, call `Leader.commit()`; `Leader.acks()` returns which acks may be sent. Call `Leader.propose()`
+periodically and after `handle_fetch()`, send its `IsrChange` to the controller in an `AlterIsr` operation,
+and pass the result to `Leader.resolve()`. Pass every metadata change to `Leader.metadata()`, which returns
+whether this broker is still the leader.
 
-A broker takes a role only from metadata that contains its current registration. Having led before its restart
-does not prove what its disk has kept.
+A broker takes a role only from metadata that contains its current registration. Having been the leader before
+a restart does not prove that its disk still has the data.
 
 Offsets: a *next* or *synced* offset is the one after the last record, as in the log. A *high watermark* and
 an acked offset are those of the record itself, and -1 before the first.
 
-Epochs: a leader epoch is an index in the metadata log, greater than 0. A log without any has epoch 0. A
-broker epoch is the index of a registration. The broker of the follower numbers the sessions, and never uses a
-number twice (`follower.sessions_of`).
+Epochs: a leader epoch is an index in the metadata log, greater than 0; a log without batches has epoch 0. A
+broker epoch is the index of the broker's registration. The follower's broker numbers the fetch sessions and
+never reuses a number (`follower.sessions_of`).
 """

@@ -11,8 +11,8 @@ however long the leader is disconnected. With unclean elections one can, and eve
 committed meanwhile would be lost. That is why ALL also needs the lease there.
 
 Invariants:
-- A limit never decreases, so an ack that was allowed stays allowed.
-- After the leader has stepped down, nothing more is allowed, whatever it learns.
+- An ack limit never decreases, so an ack that was allowed stays allowed.
+- Once the leader has stepped down, no further acks are allowed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class AckLimits:
 
 
 class AckGate:
-    """The ack limits in one leader epoch.
+    """Tracks up to which offsets a leader may send acks during one leader epoch.
 
     Arguments:
         durable: whether only synced messages count.
@@ -43,7 +43,7 @@ class AckGate:
         self._closed = False
 
     def require(self, *, durable: bool) -> None:
-        """Change whether only what is on disk counts."""
+        """Set whether messages must be synced before they are acked."""
         self._durable = durable
 
     def limits(
@@ -55,7 +55,7 @@ class AckGate:
             written, synced: the offsets after the records that the leader has written and synced.
             high_watermark: the last committed offset.
             leased: whether the lease is valid, confirmed by the controller or by all possible successors.
-            confirmed: whether the controller has confirmed it.
+            confirmed: whether the controller itself has confirmed the lease.
         """
         limits = self._limits
         if self._closed:
@@ -70,6 +70,6 @@ class AckGate:
         return limits
 
     def close(self) -> None:
-        """The leader steps down: from now on, the limits are -1."""
+        """Allow no further acks, because the leader is stepping down."""
         self._closed = True
         self._limits = AckLimits()

@@ -1,23 +1,22 @@
-"""Encodes the messages between leaders and followers, for a link between their brokers.
+"""Encodes the messages between leaders and followers for the link between their brokers.
 
-A link is a connection that keeps the order of bytes. It carries many partitions. Each is declared once, and
-has a short number (an alias) from then on. Within a session, only changes are sent. Both ends keep the same
-state of each partition: the last values. So everything that was encoded must be sent, in that order. When a
-link is lost, both ends start again with new codecs.
+A link is an ordered byte stream that carries many partitions. Each partition is declared once and is then
+identified by a short number, its alias. Within a session only changed fields are sent, and both ends remember
+the last values. Everything that was encoded must therefore be sent, in the same order. When a link is lost,
+both ends start over with new codecs.
 
 A message is a sequence of records. Each starts with a byte for its kind, followed by fields of fixed size,
 little endian. Batches are not part of a message: a `Data` record says how many bytes follow the message, and
 both ends pass these on unchanged.
 
-`Data.sent` and `FetchPosition.leader_time` are the same for all partitions of a link, and must be sent even
-if nothing happens. So they are records of their own. The leader sends its clock, and the follower returns it
-after everything that it has to report. This proves for each declared partition that its follower has followed
-this leader at that time or later (`Leader.followed`).
+`Data.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and must be sent even
+when it is idle, so they have separate records. The leader sends its clock, and the follower echoes it after
+all pending reports. The echo proves that the follower still followed this leader in every declared partition
+at that time (`Leader.followed`).
 
 Invariants:
-- A link never reuses an alias. So a delayed message for a forgotten partition is recognised and dropped.
-- Bytes that no codec of this version writes raise `CodecError`. The link must then end, because nothing after
-  them can be trusted.
+- A link never reuses an alias, so a delayed message for a forgotten partition is recognized and dropped.
+- Invalid input raises `CodecError`. The link must then be closed, because the rest cannot be trusted.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ from liftbridge.core.replication.messages import (
     Accepted,
     Answer,
     Batch,
-    BeginAt,
     Data,
     Diverging,
     Fence,
     Fenced,
     FetchPosition,
+    LogStartAhead,
     ToFollower,
 )
 
@@ -46,7 +45,7 @@ MAX_ALIASES = 1 << 20
 MAX_BATCHES = (1 << 16) - 1
 """Maximum number of batches in one `Data`."""
 MAX_NUMBER = (1 << 63) - 1
-"""Maximum of offsets, epochs and sessions."""
+"""Maximum value of an offset, epoch or session number."""
 
 # Records that followers send.
 _DECLARE = struct.Struct("<BI16sI")
@@ -54,7 +53,7 @@ _BEGIN = struct.Struct("<BI7Q")
 _POSITION = struct.Struct("<BIB")
 _FORGET = struct.Struct("<BI")
 _GRANT = struct.Struct("<BQ")
-_CLOCK = struct.Struct("<Bd")  # leaders use it, too
+_CLOCK = struct.Struct("<Bd")  # sent in both directions
 # Records that leaders send.
 _ACCEPTED = struct.Struct("<BIQQq")
 _DIVERGING = struct.Struct("<BIQQqQ")
@@ -65,8 +64,8 @@ _SESSION = struct.Struct("<QQqQ")
 _SIGNED = struct.Struct("<q")
 _UNSIGNED = struct.Struct("<Q")
 _BATCH = struct.Struct("<BII")
-# The usual records as a whole: one batch that follows the last, without and with a new high watermark; a
-# position with one or two new offsets.
+# Complete layouts of the most common records: one batch that continues the previous one, without and with a
+# new high watermark, and a fetch position with one or two new offsets.
 _NEXT_BATCH = struct.Struct("<BIBHBII")
 _NEXT_BATCH_COMMITS = struct.Struct("<BIBHqBII")
 _ONE_OFFSET = struct.Struct("<BIBQ")
@@ -96,7 +95,7 @@ _FENCES_BY_NUMBER = {number: fence for fence, number in _FENCE_NUMBERS.items()}
 
 
 class CodecError(ValueError):
-    """Bytes that no broker of this version sends on a link."""
+    """A replication link received a malformed message."""
 
 
 def _checked(number: int, what: str) -> int:
@@ -106,8 +105,8 @@ def _checked(number: int, what: str) -> int:
 
 
 @dataclass(slots=True)
-class _Said:
-    """The last values that were sent for the data of a partition. Both ends keep them."""
+class _DataState:
+    """The values last sent in a partition's `Data` records. Both ends keep them, so only changes are sent."""
 
     leader_epoch: int
     session: int
@@ -124,8 +123,8 @@ class FollowerUpdate:
     Attributes:
         fetches: the newest fetch position of each partition.
         granted: bytes of credit.
-        forgotten: partitions that it no longer follows on this link.
-        clock: the newest leader clock that it has received; None if the message does not contain it.
+        forgotten: partitions that the follower no longer fetches over this link.
+        clock: the latest leader clock that the follower has received; None if the message has none.
     """
 
     fetches: dict[PartitionKey, FetchPosition] = field(default_factory=dict)
@@ -141,7 +140,7 @@ class LeaderUpdate:
     Attributes:
         messages: by partition, in order, without those for forgotten partitions.
         payload: number of bytes of batches after the message.
-        payload_for: index in `messages` of the `Data` to which they belong; None to drop them.
+        payload_for: index in `messages` of the `Data` that describes the payload; None to drop the payload.
         clock: the leader's clock; None if the message does not contain it.
     """
 
@@ -151,24 +150,24 @@ class LeaderUpdate:
     clock: float | None = None
 
 
-class FollowerCodec:
-    """The follower's end of a link.
-
-    Arguments:
-        broker: the follower's broker, which all fetch positions name.
-    """
+class _Codec:
+    """The state that both ends of a link keep about its partitions. `broker` is the follower's broker id."""
 
     def __init__(self, broker: str) -> None:
         self._broker = broker
         self._next_alias = 0
         self._aliases: dict[PartitionKey, int] = {}
         self._keys: dict[int, PartitionKey] = {}
-        self._stated: dict[int, FetchPosition] = {}
-        self._said: dict[int, _Said] = {}
+        self._positions: dict[int, FetchPosition] = {}
+        self._data_states: dict[int, _DataState] = {}
 
     def knows(self, key: PartitionKey) -> bool:
         """Whether the partition was declared and not forgotten."""
         return key in self._aliases
+
+
+class FollowerCodec(_Codec):
+    """The codec at the follower's end of a link: encodes fetch positions and decodes the leader's data."""
 
     def fetch(self, key: PartitionKey, fetch: FetchPosition) -> bytes:
         """Encode a fetch position. Declares a partition that is new on this link."""
@@ -182,8 +181,8 @@ class FollowerCodec:
             self._aliases[key] = alias
             self._keys[alias] = key
             declared = _DECLARE.pack(_DECLARES, alias, key[0].bytes, key[1])
-        before = self._stated.get(alias)
-        self._stated[alias] = fetch
+        before = self._positions.get(alias)
+        self._positions[alias] = fetch
         if (
             before is None
             or fetch.session != before.session
@@ -210,13 +209,13 @@ class FollowerCodec:
         return _moved(alias, before, fetch)
 
     def forget(self, key: PartitionKey) -> bytes:
-        """Encode that the partition is no longer followed here. Returns nothing if it was not declared."""
+        """Encode the removal of a partition from this link. Returns b"" if it was never declared."""
         alias = self._aliases.pop(key, None)
         if alias is None:
             return b""
         del self._keys[alias]
-        self._stated.pop(alias, None)
-        self._said.pop(alias, None)
+        self._positions.pop(alias, None)
+        self._data_states.pop(alias, None)
         return _FORGET.pack(_FORGETS, alias)
 
     def grant(self, size: int) -> bytes:
@@ -224,7 +223,7 @@ class FollowerCodec:
         return _GRANT.pack(_GRANTS, size)
 
     def return_clock(self, clock: float) -> bytes:
-        """Encode the last clock received from the leader. Must follow all known changes of partitions."""
+        """Encode the echo of the leader's clock. Send it after all pending fetch positions."""
         return _CLOCK.pack(_RETURNS_CLOCK, clock)
 
     def decode(self, message: bytes) -> LeaderUpdate:
@@ -235,7 +234,7 @@ class FollowerCodec:
             while position < size:
                 if update.payload:
                     raise CodecError("a description of data is not the last of its message")
-                decode = _OF_LEADER.get(message[position])
+                decode = _LEADER_DECODERS.get(message[position])
                 if decode is None:
                     raise CodecError(f"a leader sends a record of unknown kind {message[position]}")
                 position = decode(self, message, position, update)
@@ -244,8 +243,10 @@ class FollowerCodec:
         return update
 
     def decode_batch(self, message: bytes, size: int) -> tuple[PartitionKey, Data] | None:
-        """Decode the usual message in one step: it describes one batch of `size` bytes that follows the last.
-        Returns None, without any effect, for all others. They are for `decode`."""
+        """Decode the most common message quickly: one batch of `size` bytes that continues the previous one.
+
+        Returns None for any other message, without changing state; pass that message to `decode`.
+        """
         if len(message) == _NEXT_BATCH_COMMITS.size:
             kind, alias, flags, count, committed, more, length, span = _NEXT_BATCH_COMMITS.unpack(message)
             if flags != _NEW_HIGH_WATERMARK or committed < -1:
@@ -256,24 +257,24 @@ class FollowerCodec:
                 return None
         else:
             return None
-        said = self._said.get(alias)
-        if kind != _HAS_DATA or count != 1 or more or length != size or not size or said is None:
+        state = self._data_states.get(alias)
+        if kind != _HAS_DATA or count != 1 or more or length != size or not size or state is None:
             return None
-        first = said.next_offset
+        first = state.next_offset
         following = first + span
-        if first < 0 or said.epoch < 0 or following > MAX_NUMBER:
+        if first < 0 or state.epoch < 0 or following > MAX_NUMBER:
             return None
-        said.next_offset = following
+        state.next_offset = following
         if flags:
-            said.high_watermark = committed
-        batches = (Batch(first, following, said.epoch, size),)
-        data = Data(said.leader_epoch, said.session, batches, said.high_watermark, said.log_start)
+            state.high_watermark = committed
+        batches = (Batch(first, following, state.epoch, size),)
+        data = Data(state.leader_epoch, state.session, batches, state.high_watermark, state.log_start)
         return self._keys[alias], data
 
     def _key(self, alias: int) -> PartitionKey | None:
         """Return the partition of an alias, or None if it was forgotten."""
         if alias >= self._next_alias:
-            raise CodecError(f"a leader speaks of partition {alias}, which was never declared")
+            raise CodecError(f"a leader refers to partition {alias}, which was never declared")
         return self._keys.get(alias)
 
     def _add(self, update: LeaderUpdate, alias: int, answer: Answer) -> None:
@@ -299,7 +300,7 @@ class FollowerCodec:
 
     def _begin_at(self, message: bytes, position: int, update: LeaderUpdate) -> int:
         _, alias, epoch, session, start = _BEGIN_AT.unpack_from(message, position)
-        self._add(update, alias, BeginAt(epoch, session, _checked(start, "offset")))
+        self._add(update, alias, LogStartAhead(epoch, session, _checked(start, "offset")))
         return position + _BEGIN_AT.size
 
     def _fenced(self, message: bytes, position: int, update: LeaderUpdate) -> int:
@@ -314,11 +315,11 @@ class FollowerCodec:
         _, alias, flags, count = _DATA.unpack_from(message, position)
         position += _DATA.size
         key = self._key(alias)
-        said = self._said.get(alias)
+        state = self._data_states.get(alias)
         if flags == _NEW_SESSION:
             epoch, session, high_watermark, start = _SESSION.unpack_from(message, position)
             position += _SESSION.size
-            said = _Said(
+            state = _DataState(
                 _checked(epoch, "leader epoch"),
                 _checked(session, "session"),
                 _offset(high_watermark),
@@ -326,21 +327,21 @@ class FollowerCodec:
             )
         elif flags & ~(_NEW_HIGH_WATERMARK | _NEW_START):
             raise CodecError(f"a description of data has flags {flags:#x}")
-        elif said is None:
+        elif state is None:
             if key is not None:
-                raise CodecError("a leader sends data in a session that it has not named")
-            said = _Said(0, 0, -1, 0, 0, 0)  # for a forgotten partition, whose data is skipped
+                raise CodecError("a leader sends data for a session that it has not named")
+            state = _DataState(0, 0, -1, 0, 0, 0)  # for a forgotten partition, whose data is skipped
         if flags & _NEW_HIGH_WATERMARK:
-            said.high_watermark = _offset(_SIGNED.unpack_from(message, position)[0])
+            state.high_watermark = _offset(_SIGNED.unpack_from(message, position)[0])
             position += _SIGNED.size
         if flags & _NEW_START:
-            said.log_start = _checked(_UNSIGNED.unpack_from(message, position)[0], "offset")
+            state.log_start = _checked(_UNSIGNED.unpack_from(message, position)[0], "offset")
             position += _UNSIGNED.size
-        batches, position, size = _batches(message, position, count, said)
+        batches, position, size = _batches(message, position, count, state)
         if key is not None:
-            self._said[alias] = said
+            self._data_states[alias] = state
             update.payload_for = len(update.messages) if size else None
-            data = Data(said.leader_epoch, said.session, batches, said.high_watermark, said.log_start)
+            data = Data(state.leader_epoch, state.session, batches, state.high_watermark, state.log_start)
             update.messages.append((key, data))
         update.payload = size
         return position
@@ -371,9 +372,10 @@ def _offset(number: int) -> int:
     return number
 
 
-def _batches(message: bytes, position: int, count: int, said: _Said) -> tuple[tuple[Batch, ...], int, int]:
-    """Decode the descriptions of batches. Returns them, the position after them, and the total size of the
-    batches."""
+def _batches(
+    message: bytes, position: int, count: int, state: _DataState
+) -> tuple[tuple[Batch, ...], int, int]:
+    """Decode batch descriptions. Returns the batches, the position after them, and their total size."""
     batches: list[Batch] = []
     total = 0
     for _ in range(count):
@@ -382,26 +384,26 @@ def _batches(message: bytes, position: int, count: int, said: _Said) -> tuple[tu
         if flags & ~(_FIRST | _EPOCH | _WIDE):
             raise CodecError(f"a description of a batch has flags {flags:#x}")
         if flags & _FIRST:
-            (said.next_offset,) = _UNSIGNED.unpack_from(message, position)
+            (state.next_offset,) = _UNSIGNED.unpack_from(message, position)
             position += _UNSIGNED.size
         if flags & _EPOCH:
-            (said.epoch,) = _UNSIGNED.unpack_from(message, position)
+            (state.epoch,) = _UNSIGNED.unpack_from(message, position)
             position += _UNSIGNED.size
         if flags & _WIDE:
             (span,) = _UNSIGNED.unpack_from(message, position)
             position += _UNSIGNED.size
-        if said.next_offset < 0 or said.epoch < 0:
+        if state.next_offset < 0 or state.epoch < 0:
             raise CodecError("the first batch of a session has no start offset")
         if not size:
             raise CodecError("a batch has no bytes")
-        first, epoch = said.next_offset, _checked(said.epoch, "leader epoch")
-        said.next_offset = _checked(first + span, "offset")
-        batches.append(Batch(first, said.next_offset, epoch, size))
+        first, epoch = state.next_offset, _checked(state.epoch, "leader epoch")
+        state.next_offset = _checked(first + span, "offset")
+        batches.append(Batch(first, state.next_offset, epoch, size))
         total += size
     return tuple(batches), position, total
 
 
-_OF_LEADER: dict[int, Callable[[FollowerCodec, bytes, int, LeaderUpdate], int]] = {
+_LEADER_DECODERS: dict[int, Callable[[FollowerCodec, bytes, int, LeaderUpdate], int]] = {
     _ACCEPTS: FollowerCodec._accepted,
     _DIVERGES: FollowerCodec._diverging,
     _BEGINS_AT: FollowerCodec._begin_at,
@@ -411,24 +413,8 @@ _OF_LEADER: dict[int, Callable[[FollowerCodec, bytes, int, LeaderUpdate], int]] 
 }
 
 
-class LeaderCodec:
-    """The leader's end of a link.
-
-    Arguments:
-        broker: the authenticated id of the follower's broker. All its fetch positions get this id.
-    """
-
-    def __init__(self, broker: str) -> None:
-        self._broker = broker
-        self._next_alias = 0
-        self._aliases: dict[PartitionKey, int] = {}
-        self._keys: dict[int, PartitionKey] = {}
-        self._stated: dict[int, FetchPosition] = {}
-        self._said: dict[int, _Said] = {}
-
-    def knows(self, key: PartitionKey) -> bool:
-        """Whether the follower has declared the partition and not forgotten it."""
-        return key in self._aliases
+class LeaderCodec(_Codec):
+    """The codec at the leader's end of a link. Decoded fetch positions get the authenticated `broker` id."""
 
     def decode(self, message: bytes) -> FollowerUpdate:
         """Decode a message of the follower. Raises CodecError."""
@@ -436,7 +422,7 @@ class LeaderCodec:
         position, size = 0, len(message)
         try:
             while position < size:
-                decode = _OF_FOLLOWER.get(message[position])
+                decode = _FOLLOWER_DECODERS.get(message[position])
                 if decode is None:
                     raise CodecError(f"a follower sends a record of unknown kind {message[position]}")
                 position = decode(self, message, position, update)
@@ -445,20 +431,20 @@ class LeaderCodec:
         return update
 
     def decode_move(self, message: bytes) -> tuple[PartitionKey, FetchPosition] | None:
-        """Decode the usual message in one step: the log of one partition has grown. Returns None, without any
-        effect, for all others. They are for `decode`.
+        """Decode the most common message quickly: the log of one partition has grown.
 
-        The result is the partition's previous fetch position, with the new offsets in it.
+        Returns the partition's previous fetch position, updated in place. Returns None for any other message,
+        without changing state; pass that message to `decode`.
         """
         if len(message) == _ONE_OFFSET.size:
             kind, alias, flags, next_offset = _ONE_OFFSET.unpack(message)
-            before = self._stated.get(alias)
+            before = self._positions.get(alias)
             if flags != _NEXT or before is None:
                 return None
             synced_offset = before.synced_offset
         elif len(message) == _TWO_OFFSETS.size:
             kind, alias, flags, next_offset, synced_offset = _TWO_OFFSETS.unpack(message)
-            before = self._stated.get(alias)
+            before = self._positions.get(alias)
             if flags != _NEXT | _SYNCED or before is None or synced_offset > MAX_NUMBER:
                 return None
         else:
@@ -483,7 +469,7 @@ class LeaderCodec:
     def _declared(self, alias: int) -> PartitionKey:
         key = self._keys.get(alias)
         if key is None:
-            raise CodecError(f"a follower speaks of partition {alias}, which it has not declared")
+            raise CodecError(f"a follower refers to partition {alias}, which it has not declared")
         return key
 
     def _begin(self, message: bytes, position: int, update: FollowerUpdate) -> int:
@@ -494,7 +480,7 @@ class LeaderCodec:
     def _move(self, message: bytes, position: int, update: FollowerUpdate) -> int:
         _, alias, flags = _POSITION.unpack_from(message, position)
         position += _POSITION.size
-        before = self._stated.get(alias)
+        before = self._positions.get(alias)
         if before is None or flags >= len(_CHANGED):
             raise CodecError(f"partition {alias} has moved by {flags:#x} in a session that was not begun")
         changed: struct.Struct = _CHANGED[flags]
@@ -529,15 +515,15 @@ class LeaderCodec:
                 f"a log of partition {key[1]} of stream {key[0]} begins at {fetch.log_start} and ends "
                 f"at {fetch.next_offset}"
             )
-        self._stated[alias] = fetch
+        self._positions[alias] = fetch
         update.fetches[key] = fetch
 
     def _forget(self, message: bytes, position: int, update: FollowerUpdate) -> int:
         _, alias = _FORGET.unpack_from(message, position)
         key = self._declared(alias)
         del self._aliases[key], self._keys[alias]
-        self._stated.pop(alias, None)
-        self._said.pop(alias, None)
+        self._positions.pop(alias, None)
+        self._data_states.pop(alias, None)
         update.fetches.pop(key, None)
         update.forgotten.append(key)
         return position + _FORGET.size
@@ -556,7 +542,7 @@ class LeaderCodec:
         return _CLOCK.pack(_SENDS_CLOCK, now)
 
     def answer(self, key: PartitionKey, answer: Answer) -> bytes:
-        """Encode an answer. Returns nothing if the follower has forgotten the partition."""
+        """Encode the response to a fetch position. Returns b"" if the follower has dropped the partition."""
         alias = self._aliases.get(key)
         if alias is None:
             return b""
@@ -565,73 +551,75 @@ class LeaderCodec:
             return _ACCEPTED.pack(_ACCEPTS, alias, epoch, session, answer.high_watermark)
         if isinstance(answer, Diverging):
             return _DIVERGING.pack(_DIVERGES, alias, epoch, session, answer.epoch, answer.end_offset)
-        if isinstance(answer, BeginAt):
+        if isinstance(answer, LogStartAhead):
             return _BEGIN_AT.pack(_BEGINS_AT, alias, epoch, session, answer.log_start)
         return _FENCED.pack(_FENCES, alias, epoch, session, _FENCE_NUMBERS[answer.reason])
 
     def data(self, key: PartitionKey, data: Data) -> bytes:
-        """Encode the description of data, after which its batches must be sent. Returns nothing if the
-        follower has forgotten the partition; then the batches must not be sent."""
+        """Encode a `Data` header, which the caller must follow with the bytes of its batches.
+
+        Returns b"" if the follower has dropped the partition, in which case the batches must not be sent.
+        """
         alias = self._aliases.get(key)
         if alias is None:
             return b""
-        said = self._said.get(alias)
-        if said is not None and (said.session != data.session or said.leader_epoch != data.leader_epoch):
-            said = None
-        if said is not None and len(data.batches) == 1 and said.log_start == data.log_start:
+        state = self._data_states.get(alias)
+        if state is not None and (state.session != data.session or state.leader_epoch != data.leader_epoch):
+            state = None
+        if state is not None and len(data.batches) == 1 and state.log_start == data.log_start:
             (batch,) = data.batches
             span = batch.next_offset - batch.first
-            if batch.first == said.next_offset and batch.epoch == said.epoch and span <= _UINT32:
-                said.next_offset = batch.next_offset
-                if said.high_watermark == data.high_watermark:
+            if batch.first == state.next_offset and batch.epoch == state.epoch and span <= _UINT32:
+                state.next_offset = batch.next_offset
+                if state.high_watermark == data.high_watermark:
                     return _NEXT_BATCH.pack(_HAS_DATA, alias, 0, 1, 0, batch.size, span)
-                said.high_watermark = data.high_watermark
+                state.high_watermark = data.high_watermark
                 return _NEXT_BATCH_COMMITS.pack(
                     _HAS_DATA, alias, _NEW_HIGH_WATERMARK, 1, data.high_watermark, 0, batch.size, span
                 )
         assert len(data.batches) <= MAX_BATCHES, len(data.batches)
         parts = [b""]
         flags = 0
-        if said is None:
-            said = _Said(data.leader_epoch, data.session, data.high_watermark, data.log_start)
-            self._said[alias] = said
+        if state is None:
+            state = _DataState(data.leader_epoch, data.session, data.high_watermark, data.log_start)
+            self._data_states[alias] = state
             flags = _NEW_SESSION
             parts.append(_SESSION.pack(data.leader_epoch, data.session, data.high_watermark, data.log_start))
         else:
-            if said.high_watermark != data.high_watermark:
-                said.high_watermark = data.high_watermark
+            if state.high_watermark != data.high_watermark:
+                state.high_watermark = data.high_watermark
                 flags |= _NEW_HIGH_WATERMARK
                 parts.append(_SIGNED.pack(data.high_watermark))
-            if said.log_start != data.log_start:
-                said.log_start = data.log_start
+            if state.log_start != data.log_start:
+                state.log_start = data.log_start
                 flags |= _NEW_START
                 parts.append(_UNSIGNED.pack(data.log_start))
         parts[0] = _DATA.pack(_HAS_DATA, alias, flags, len(data.batches))
         for batch in data.batches:
-            _describe(batch, said, parts)
+            _describe(batch, state, parts)
         return b"".join(parts)
 
 
-def _describe(batch: Batch, said: _Said, parts: list[bytes]) -> None:
+def _describe(batch: Batch, state: _DataState, parts: list[bytes]) -> None:
     flags = 0
     span = batch.next_offset - batch.first
     explicit: list[bytes] = []
-    if batch.first != said.next_offset:
+    if batch.first != state.next_offset:
         flags |= _FIRST
         explicit.append(_UNSIGNED.pack(batch.first))
-    if batch.epoch != said.epoch:
+    if batch.epoch != state.epoch:
         flags |= _EPOCH
         explicit.append(_UNSIGNED.pack(batch.epoch))
     if span > _UINT32:
         flags |= _WIDE
         explicit.append(_UNSIGNED.pack(span))
         span = 0
-    said.next_offset, said.epoch = batch.next_offset, batch.epoch
+    state.next_offset, state.epoch = batch.next_offset, batch.epoch
     parts.append(_BATCH.pack(flags, batch.size, span))
     parts += explicit
 
 
-_OF_FOLLOWER: dict[int, Callable[[LeaderCodec, bytes, int, FollowerUpdate], int]] = {
+_FOLLOWER_DECODERS: dict[int, Callable[[LeaderCodec, bytes, int, FollowerUpdate], int]] = {
     _DECLARES: LeaderCodec._declare,
     _BEGINS: LeaderCodec._begin,
     _MOVES: LeaderCodec._move,

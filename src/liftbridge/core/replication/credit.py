@@ -1,13 +1,13 @@
 """Flow control on a link: how much the leader may still send, and which partition sends next.
 
-A link connects the broker of followers to the broker of their leaders, for all their partitions. The follower
-grants credit in bytes, one window at first, and renews it as it handles data. So the window plus one batch
-limits the data on its way, and the memory of the follower. Partitions with data take turns. Each may send a
-quantum per turn, and what it sends beyond that is deducted from its next turns.
+A link connects a follower's broker to a leader's broker and carries all their partitions. The follower grants
+one window of credit in bytes and renews it as it processes data. The data in flight, and with it the
+follower's memory, is therefore limited to the window plus one batch. Partitions are scheduled by deficit
+round robin: each may send one quantum per turn, and any excess is deducted from its next turns.
 
 Invariants:
 - As long as there is any credit, one batch is sent, however large it is. Otherwise a large batch would block
-  its partition for ever.
+  its partition forever.
 - A partition with data gets a turn after at most one turn of each other partition, or after several if it has
   exceeded its share.
 - Sent bytes reduce the credit, even if the partition was removed before they are reported.
@@ -23,7 +23,7 @@ Key = TypeVar("Key", bound=Hashable)
 
 
 class Link(Generic[Key]):
-    """The sending half, at the leader.
+    """The leader's side of flow control: tracks the credit of a link and schedules its partitions.
 
     Arguments:
         window: maximum number of unhandled bytes.
@@ -50,22 +50,22 @@ class Link(Generic[Key]):
         return bool(self._turns)
 
     def grant(self, size: int) -> None:
-        """The follower has handled this number of bytes."""
+        """Add the credit that the follower has returned for `size` processed bytes."""
         self._credit += size
 
     def take(self, size: int) -> bool:
-        """Use credit without a turn, if there is some and no partition waits. Returns whether it was used."""
+        """Spend credit immediately if there is some and no partition is queued. Returns whether it did."""
         if self._credit <= 0 or self._turns:
             return False
         self._credit -= size
         return True
 
     def offer(self, key: Key) -> None:
-        """A partition has data to send."""
+        """Queue a partition that has data to send."""
         self._turns.setdefault(key)
 
     def remove(self, key: Key) -> None:
-        """The partition is no longer followed on this link."""
+        """Remove a partition from the schedule."""
         self._balance.pop(key, None)
         if key == self._turn:
             self._turn = None
@@ -93,15 +93,16 @@ class Link(Generic[Key]):
             self._turns.move_to_end(key)
 
     def _pay_debts(self) -> None:
-        """Skip rounds in which no partition would get a turn. A large batch can cause many."""
+        """Skip the scheduling rounds in which no partition would get a turn. A large batch can cause many."""
         rounds = min(-self._balance.get(key, 0) // self._quantum for key in self._turns)
         if rounds > 0:
             for key in self._turns:
                 self._balance[key] += rounds * self._quantum
 
     def sent(self, key: Key, size: int, *, more: bool) -> None:
-        """The current partition has sent this number of bytes. `more`: whether it has more to send. If it was
-        removed in the meantime, only the bytes count.
+        """End the current turn, in which `size` bytes were sent, and requeue the partition if it has `more`.
+
+        If the partition was removed in the meantime, only the credit is reduced.
         """
         self._credit -= size
         if self._turn is None:
@@ -118,25 +119,20 @@ class Link(Generic[Key]):
 
 
 class Receipts:
-    """The receiving half, at the follower. It returns credit in few pieces.
-
-    Arguments:
-        window: as in `Link`.
-    """
+    """The follower's side of flow control: returns credit to the leader a quarter of `window` at a time."""
 
     def __init__(self, window: int) -> None:
         self._step = max(1, window // 4)
-        self._dealt_with = 0
+        self._processed = 0
 
     def dealt_with(self, size: int) -> bool:
-        """This number of bytes was appended or dropped. Returns whether credit has to be given back now."""
-        self._dealt_with += size
-        return self._dealt_with >= self._step
+        """Count bytes that were appended or dropped. Returns whether credit is due to be returned."""
+        self._processed += size
+        return self._processed >= self._step
 
     def grant(self, *, idle: bool = False) -> int:
-        """Return the number of bytes to give back now; 0 for none. All of them if no more data is
-        expected."""
-        if not idle and self._dealt_with < self._step:
+        """Return the credit to send to the leader now, or 0. If the link is `idle`, return all of it."""
+        if not idle and self._processed < self._step:
             return 0
-        grant, self._dealt_with = self._dealt_with, 0
+        grant, self._processed = self._processed, 0
         return grant

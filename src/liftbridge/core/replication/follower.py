@@ -1,22 +1,20 @@
 """The follower of one partition in one leader epoch.
 
-It reports where its log ends, and accepts data that continues exactly there. It appends nothing else. Instead
-it starts a new session with its current position. So lost, repeated and delayed messages cost time and
-nothing else.
+The follower reports where its log ends and accepts only data that continues exactly there. For any other
+data it starts a new session from its current position, so lost, repeated and delayed messages only cost time.
 
-Its high watermark is that of the leader, limited to its own log. It never truncates its log below the high
-watermark, because clients may have read those messages. If it had to, one of the two logs would have lost
-committed messages. The exception is an unclean election, which is known to lose some
-(`Partition.unclean_epoch`): a log without any batch of that epoch or a later one had its high watermark
-before the election.
+Its high watermark is the leader's, capped at the end of its own log. It never truncates below the high
+watermark, because clients may have read those messages; a request to do so means that one of the two logs has
+lost committed messages. The exception is an unclean election (`Partition.unclean_epoch`), which is allowed to
+lose messages: if the log has no batch of that epoch or a later one, its high watermark predates the election.
 
-What the leader reports about its disk says nothing about the disk of the follower. Only its own log does.
+The follower judges what is on its disk only by its own log, never by what the leader has synced.
 
 Invariants:
 - A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
   and has an epoch that neither decreases nor exceeds the leader's.
-- The high watermark is below the end of the own log, and decreases only after an unclean election.
-- Between the order to truncate the log and the next session, nothing is accepted.
+- The high watermark is below the end of the local log, and decreases only after an unclean election.
+- No data is accepted between a `Truncate` action and the next session.
 """
 
 from __future__ import annotations
@@ -35,12 +33,12 @@ from liftbridge.core.replication.messages import (
     NO_EPOCH,
     Accepted,
     Batch,
-    BeginAt,
     Data,
     Diverging,
     Fence,
     Fenced,
     FetchPosition,
+    LogStartAhead,
     LogView,
     ToFollower,
 )
@@ -55,15 +53,14 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class Truncate:
-    """Truncate the log at this offset, including batches without records there. Then call
-    `Follower.begin`."""
+    """Action: truncate the log at `offset`, including empty batches there, then call `Follower.begin`."""
 
     offset: int
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Drop the whole log, start an empty one at this offset, without epochs, and call `Follower.begin`."""
+    """Action: replace the log with an empty one that starts at `offset`, then call `Follower.begin`."""
 
     offset: int
 
@@ -72,7 +69,7 @@ class RejectReason(Enum):
     """The reason why data was not appended."""
 
     GAP = "it does not begin where the log ends"
-    CONFLICT = "the log has something else there"
+    CONFLICT = "the log has different records at that offset"
     FALLING_EPOCH = "its epoch is below that of the log's last batch"
     FUTURE_EPOCH = "its epoch is above the leader's"
     NO_PROGRESS = "the leader requests a truncation that removes nothing"
@@ -80,14 +77,14 @@ class RejectReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Refetch:
-    """Send `Follower.begin`. A `reason` indicates a defect somewhere, which must be counted and logged."""
+    """Action: start a new session with `Follower.begin`. A `reason` indicates a bug and must be logged."""
 
     reason: RejectReason | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Wait until the metadata changes, or until `retry` reports that the leader may know more soon."""
+    """Action: wait for a metadata change. With `retry`, also start a new session after a short delay."""
 
     reason: Fence
     retry: bool
@@ -95,39 +92,37 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Damaged:
-    """Stop and report it: the leader's log ends at `offset`, but offsets up to `high_watermark` were
-    committed.
-    """
+    """Action: fail the replica. The leader's log ends at `offset`, below the committed `high_watermark`."""
 
     offset: int
     high_watermark: int
 
 
 @dataclass(frozen=True, slots=True)
-class Nothing:
-    """Do nothing."""
+class NoAction:
+    """The message requires no action from the follower."""
 
 
-Action: TypeAlias = Append | Truncate | Restart | Refetch | Wait | Damaged | Nothing
-NOTHING = Nothing()
+Action: TypeAlias = Append | Truncate | Restart | Refetch | Wait | Damaged | NoAction
+NOTHING = NoAction()
 APPEND_ONE = Append(1)
 
 
 def sessions_of(broker_epoch: int) -> Iterator[int]:
-    """Session numbers for all partitions of a broker. None is reused after a restart, because data for an
-    earlier run may still arrive."""
+    """Return the session numbers for all partitions of a broker.
+
+    They differ after a restart, because data sent to the previous process may still arrive.
+    """
     return count(broker_epoch << 24)
 
 
 class Follower:
-    """The follower of a partition.
+    """The replication state machine of a partition's follower.
 
     Arguments:
-        broker, broker_epoch: its broker.
-        partition: the partition in the metadata, with another leader.
-        log: its log.
-        high_watermark: the last known one.
-        sessions: those of `sessions_of`, shared by all followers of the broker.
+        partition: the partition in the metadata, which another broker leads.
+        high_watermark: the last known high watermark.
+        sessions: the result of `sessions_of`, shared by all followers on this broker.
     """
 
     def __init__(
@@ -150,7 +145,7 @@ class Follower:
         self._leader_committed = self._high_watermark
         self._sessions = sessions
         self._session: int | None = None
-        self._stated: tuple[int, int, int] | None = None
+        self._reported: tuple[int, int, int] | None = None
         self._accepted = False
         self._answered = False
         self._leader_time = NEVER
@@ -169,8 +164,7 @@ class Follower:
 
     @property
     def readable(self) -> bool:
-        """Whether the log may be read up to the high watermark. After an unclean election, it may not until
-        the leader has confirmed this log."""
+        """Whether clients may read the log. After an unclean election, the leader must accept it first."""
         return not self.damaged and (self._accepted or not self._may_lose)
 
     @property
@@ -193,9 +187,8 @@ class Follower:
     # -- fetch positions
 
     def begin(self) -> FetchPosition:
-        """Return a fetch position that starts a session: the first one on a connection, and after a change of
-        the log."""
-        assert not self.damaged, "a damaged replica states nothing"
+        """Start a session and return its first fetch position. Call it on a new link or after truncating."""
+        assert not self.damaged, "a damaged replica must not report a position"
         self._session = next(self._sessions)
         self._answered = False
         fetch = self._fetch_position(self._session, None)
@@ -204,21 +197,21 @@ class Follower:
 
     def progress(self) -> FetchPosition | None:
         """Return a fetch position if the log has grown or was synced since the last one; otherwise None."""
-        return None if self._session is None else self._fetch_position(self._session, self._stated)
+        return None if self._session is None else self._fetch_position(self._session, self._reported)
 
     def position(self) -> FetchPosition | None:
         """Return the current fetch position, which the leader answers; None between sessions."""
         return None if self._session is None else self._fetch_position(self._session, None)
 
     def _fetch_position(self, session: int, unless: tuple[int, int, int] | None) -> FetchPosition | None:
-        """Return the current fetch position; None if the ends of the log are those in `unless`."""
+        """Return the current fetch position, or None if (next offset, epoch, synced offset) is `unless`."""
         log = self._log
-        next_offset, last_epoch, synced_offset = self._stated = (
+        next_offset, last_epoch, synced_offset = self._reported = (
             log.next_offset,
             log.last_epoch,
             log.synced_offset,
         )
-        if self._stated == unless:
+        if self._reported == unless:
             return None
         return FetchPosition(
             self._broker,
@@ -250,14 +243,14 @@ class Follower:
             self._accepted = True
             self._committed(message.high_watermark)
             return NOTHING
-        if isinstance(message, BeginAt):
+        if isinstance(message, LogStartAhead):
             if self._log.next_offset >= message.log_start:
                 return self._refetch()  # data that was in flight has extended the log in the meantime
             return self._begin_at(message.log_start)
         return self._diverging(message)
 
     def appended(self) -> int:
-        """The log has the data of the last `Append`. Returns the high watermark."""
+        """Advance the high watermark after the caller has carried out an `Append`, and return it."""
         self._committed(self._leader_committed)
         return self._high_watermark
 
@@ -326,7 +319,7 @@ class Follower:
         return batch.first < end and batch.next_offset <= end
 
     def _epoch_at(self, batch: Batch) -> int:
-        """Return the epoch that the log has in place of a batch."""
+        """Return the epoch that the local log has at the offset of `batch`."""
         epochs = self._log.epochs
         if batch.first == batch.next_offset:
             # The batch has no records. Its epoch is present if the log contains it.
@@ -352,15 +345,14 @@ class Follower:
         return Truncate(target)
 
     def _begin_at(self, offset: int) -> Action:
-        """The leader's log contains no part of this log. The dropped records are before the start of the
-        leader's log, or were not committed."""
+        """Discard the whole log, which has nothing in common with the leader's, and continue at `offset`.
+
+        The discarded records either precede the leader's log or were never committed.
+        """
         if offset <= self._high_watermark and not self._may_lose:
             return self._damage(offset)
-        if (self._log.start_offset, self._log.next_offset, self._log.last_epoch) == (
-            offset,
-            offset,
-            NO_EPOCH,
-        ):
+        log = self._log
+        if log.start_offset == log.next_offset == offset and log.last_epoch == NO_EPOCH:
             return self._refetch(RejectReason.NO_PROGRESS)
         self._high_watermark = self._leader_committed = min(self._high_watermark, offset - 1)
         self._session = None

@@ -1,23 +1,23 @@
 """The in-sync replicas (ISR) of a partition, as its leader manages them.
 
-The metadata has the *committed* set. The leader observes its followers and proposes another set, as a
-compare-and-set on the partition epoch, one proposal at a time. Until it knows the result, both outcomes are
-possible, and its actions must be right in both. So it commits only what the *maximal* set has: the committed
-set, and everyone whom it has proposed to add in this partition epoch. A removal needs no such care, because a
-replica counts until it is removed.
+The metadata holds the *committed* ISR. The leader observes its followers and proposes changes one at a time,
+as a compare-and-set on the partition epoch. Until it knows the result, it must act correctly for both
+outcomes. It therefore commits only messages that the whole *maximal* ISR has: the committed ISR plus every
+replica that it has proposed to add in this partition epoch. Removals need no such care, because a replica
+counts until it is removed.
 
-A rejected proposal has no effect. A proposal without an answer may still be applied as long as the partition
-epoch lasts. So its members stay in the maximal set until the partition epoch changes.
+A rejected proposal has no effect. A proposal that timed out may still be applied, so its members stay in the
+maximal ISR until the partition epoch changes.
 
-A replica is added if it has everything that may be committed. Its position, reported in this leader epoch,
+A replica is added once it has everything that may be committed. Its position, reported in this leader epoch,
 must include the high watermark and the start of the epoch. Its broker must be active under the broker epoch
-that it reported. And it must have caught up lately, because otherwise it would soon be removed again. If it
-has left the ISR, it must have caught up since then: a replica that withdraws because its log has failed has
-often reported a complete log just before.
+that it reported. It must have caught up recently, or it would soon be removed again. If it has left the ISR,
+it must have caught up since then: a replica that withdraws because its log has failed has often reported a
+complete log just before.
 
 A replica is removed if it has not caught up within the maximum lag. Followers rely on this: a leader that
 commits nothing for longer counts as stalled (`Fetcher.stalled_for` in `broker/replication`). A replica is
-removed at once if it reports less than what is committed: it has lost data, and must not lead.
+removed at once if its log ends below the high watermark, because it has lost data and must not become leader.
 
 Invariants:
 - The leader is in every set.
@@ -38,14 +38,14 @@ from liftbridge.core.replication.progress import Progress
 
 
 class Unknown(Enum):
-    """The outcome of a proposal that was not answered in time."""
+    """The outcome of an ISR proposal that timed out."""
 
     UNKNOWN = "it is unknown whether it was applied"
 
 
 @dataclass(frozen=True, slots=True)
 class Basis:
-    """The state of the leader's log.
+    """The state of the leader's log against which followers are judged to be in sync.
 
     Attributes:
         high_watermark: the last committed offset.
@@ -65,8 +65,8 @@ class InSync:
         broker: id of the leader's broker.
         stream_id: UUID of the stream.
         partition: the partition in the metadata.
-        broker_epochs: of all active brokers.
-        max_lag: how long a member may lag, in the unit of all times here.
+        broker_epochs: the epochs of all active brokers.
+        max_lag: how long a member may lag, in the same unit as `now`.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class InSync:
         self._max_lag = max_lag
         self._pending: IsrChange | None = None
         self._possible: set[str] = set()
-        self._maximal: frozenset[str] | None = None  # each commit asks for it; None after a change
+        self._maximal: frozenset[str] | None = None  # cached, because every commit needs it
         self._not_before = float("-inf")
 
     @property
@@ -103,7 +103,7 @@ class InSync:
 
     @property
     def pending(self) -> IsrChange | None:
-        """The unanswered proposal."""
+        """The proposal whose outcome has not arrived yet."""
         return self._pending
 
     @property
@@ -154,7 +154,7 @@ class InSync:
             for broker in (*self._partition.isr, *self._partition.elr)
             if broker != self._broker and _has_lost(followers.get(broker), basis)
         )
-        # An outdated proposal may still be applied. Another one supersedes it.
+        # A proposal that timed out may still be applied. If it is no longer right, supersede it.
         lingering = not self._possible <= {*staying, *coming}
         if len(staying) == len(self._partition.isr) and not coming and not lost and not lingering:
             return None
@@ -183,7 +183,7 @@ class InSync:
         elif outcome.refusal is None:
             return
         self._pending = self._maximal = None
-        # Until the local metadata has caught up with the reason, the same proposal would be refused again.
+        # Back off: the same proposal would be refused again until the local metadata has caught up.
         self._not_before = now + self._max_lag / 4
 
     def _broker_epoch(self, broker: str, followers: Mapping[str, Progress]) -> int:

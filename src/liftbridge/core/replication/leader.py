@@ -1,8 +1,8 @@
 """The leader of one partition in one leader epoch.
 
-It is created when its log contains the start of the epoch, and knows nothing about the other logs then. It
-compares every reported position with its own log. So a different log is found at once, whatever the reason.
-Only a position that was found equal in this epoch counts.
+The leader is created once its log contains the start of the epoch, and initially knows nothing about the
+followers' logs. It compares every reported position with its own log, so divergence is detected at once,
+whatever its cause. Only positions that were verified in this epoch count.
 
 To compare two logs, the end of the follower's log and the epoch of its last batch are enough. Two logs that
 have a batch of the same epoch at the same offset are equal up to there: one leader appends in an epoch, and
@@ -10,17 +10,16 @@ followers copy its batches to the same offsets. If the leader's log does not con
 leader answers with the largest epoch up to that one that it has, and the end of that epoch (KIP-101,
 KIP-279). The follower truncates its log there, and reports its position again.
 
-The high watermark is the last offset that all replicas in the maximal in-sync set (`isr`) have, on disk if
-the stream demands that, as long as the committed set has as many members as the partition requires. A replica
-that has not reported its position in this epoch holds it back. The high watermark may be below the start of
-the epoch for a while. Messages of earlier epochs are committed as soon as all in-sync replicas have them,
-because the next leader is one of these. But until it reaches the start (`established`), earlier leaders may
-have committed and shown offsets that this one does not know to be committed.
+The high watermark is the last offset that all replicas in the maximal ISR (`isr.py`) have, on disk if the
+stream requires that. A replica that has not reported its position in this epoch holds it back. Messages of
+earlier epochs are committed as soon as all in-sync replicas have them, because the next leader is one of
+those replicas. Until the high watermark reaches the start of the epoch (`established`), clients may have seen
+offsets from earlier leaders that this leader does not yet know to be committed.
 
 Invariants:
-- The high watermark never decreases, and is below the end of the own log.
-- A fetch position of another leader epoch, an earlier run of a broker, an earlier session or an unknown
-  broker changes nothing, and gets an answer.
+- The high watermark never decreases, and is below the end of the leader's log.
+- A fetch position from another leader epoch, an earlier run of a broker, an earlier session or an unknown
+  broker changes nothing and is answered with `Fenced`.
 - With fewer committed in-sync replicas than the partition requires, nothing is committed.
 - After `retire`, nothing is committed, acked, accepted or proposed.
 """
@@ -43,25 +42,24 @@ from liftbridge.core.replication.messages import (
     Accepted,
     Answer,
     Batch,
-    BeginAt,
     Data,
     Diverging,
     Fence,
     Fenced,
     FetchPosition,
+    LogStartAhead,
     LogView,
 )
 from liftbridge.core.replication.progress import Progress
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class SendFrom:
+class SendPosition:
     """The next position to send to a follower.
 
     Attributes:
-        session: its session.
-        next_offset, last_epoch: the end of a log that has everything before it. It contains the batches
-            without records at this offset up to this epoch.
+        next_offset, last_epoch: the end of the follower's log once all data sent so far has arrived. This
+            includes empty batches at `next_offset` up to `last_epoch`.
     """
 
     session: int
@@ -70,18 +68,14 @@ class SendFrom:
 
 
 class Leader:
-    """The leader of a partition.
+    """The replication state machine of a partition's leader.
 
     Arguments:
-        broker: id of its broker.
-        stream_id: UUID of the stream.
         partition: the partition in the metadata; its leader is `broker`.
-        guarantees: those of the stream.
-        log: its log. The last batch starts the leader epoch.
-        high_watermark: the last known one.
-        broker_epochs: those of the active brokers.
-        max_lag: how long an in-sync replica may lag, in the unit of all times here.
-        now: the time.
+        log: the leader's log, whose last batch must be the start of the leader epoch.
+        high_watermark: the last known high watermark.
+        broker_epochs: the epochs of the active brokers.
+        max_lag: how long an in-sync replica may lag, in the same unit as `now`.
 
     Attributes, all read only:
         high_watermark: the last committed offset; -1 for none.
@@ -117,7 +111,7 @@ class Leader:
         self._acks = AckGate(guarantees.synced, guarantees.unclean_election)
         self.retired = False
         self._count_isr()
-        # From now on, in-sync replicas have the maximum lag to report a position.
+        # Give each in-sync replica the full maximum lag to report its first position.
         self.followers = {each: Progress(last_caught_up=now) for each in partition.isr if each != broker}
 
     @property
@@ -133,7 +127,7 @@ class Leader:
 
     @property
     def under_min_isr(self) -> bool:
-        """Whether nothing can be committed, so that messages with ack policy ALL may be refused."""
+        """Whether the ISR is too small to commit, so that messages with ack policy ALL may be refused."""
         return self._under_min_isr
 
     def _count_isr(self) -> None:
@@ -155,8 +149,8 @@ class Leader:
         if progress.outdated(fetch):
             return Fenced(self.epoch, fetch.session, Fence.OLD_SESSION)
         refused = self._compare(fetch)
-        if refused is not None and not self._has_forgotten(fetch, refused, progress):
-            progress.doubted(fetch, now)
+        if refused is not None and not self._removed_by_retention(fetch, refused, progress):
+            progress.record_divergence(fetch, now)
             return refused
         progress.stated(fetch, self._end, self._guarantees.synced, now)
         self.commit()
@@ -176,18 +170,18 @@ class Leader:
             return Fence.OLD_BROKER_EPOCH
         return None
 
-    def _compare(self, fetch: FetchPosition) -> Diverging | BeginAt | None:
+    def _compare(self, fetch: FetchPosition) -> Diverging | LogStartAhead | None:
         """Return how a follower's log diverges; None if it is a prefix of the leader's."""
         log, end = self._log, fetch.next_offset
         start = log.start_offset
         if end < start:
-            return BeginAt(self.epoch, fetch.session, start)
+            return LogStartAhead(self.epoch, fetch.session, start)
         if fetch.last_epoch == self.epoch and self.epoch_start <= end <= log.next_offset:
-            return None  # the usual case, which is cheap
+            return None  # the common case
         epochs = log.epochs
         epoch, epoch_end = end_of_epoch(epochs, fetch.last_epoch, log.next_offset)
         if epoch < 0 and fetch.log_start == end:
-            # It has no records to compare. It only must not start after the end of the leader's log.
+            # The follower has no records to compare, but its log must not start after the leader's ends.
             return None if end <= log.next_offset else Diverging(self.epoch, fetch.session, -1, start)
         if epoch == fetch.last_epoch:
             if dict(epochs)[epoch] <= end <= epoch_end:
@@ -197,7 +191,9 @@ class Leader:
                 epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
         return Diverging(self.epoch, fetch.session, epoch, epoch_end)
 
-    def _has_forgotten(self, fetch: FetchPosition, refused: Diverging | BeginAt, progress: Progress) -> bool:
+    def _removed_by_retention(
+        self, fetch: FetchPosition, refused: Diverging | LogStartAhead, progress: Progress
+    ) -> bool:
         """Whether a position only fails to match because retention has removed records since they were sent.
 
         The session shows that the follower has these records, and the next ones are in flight.
@@ -207,17 +203,17 @@ class Leader:
             and not progress.renewed(fetch)
             and fetch.next_offset <= progress.sent_offset
             and progress.sent_offset >= self._log.start_offset
-            and (isinstance(refused, BeginAt) or refused.epoch < 0)
+            and (isinstance(refused, LogStartAhead) or refused.epoch < 0)
         )
 
     # -- sending
 
-    def send_from(self, broker: str) -> SendFrom | None:
+    def send_from(self, broker: str) -> SendPosition | None:
         """Return what to send to a follower next; None until its log was found to match."""
         progress = self.followers.get(broker)
         if progress is None or not progress.verified or self.retired:
             return None
-        return SendFrom(progress.session, progress.sent_offset, progress.sent_epoch)
+        return SendPosition(progress.session, progress.sent_offset, progress.sent_epoch)
 
     def has_more(self, broker: str) -> bool:
         """Whether the log has records that `send_from` would send to a follower."""
@@ -229,11 +225,10 @@ class Leader:
     def data(
         self, broker: str, session: int, batches: Iterable[Batch] = (), now: float = NEVER
     ) -> Data | None:
-        """Return the message for these batches, which are those after `send_from`; without batches it is a
-        heartbeat.
+        """Return the `Data` message for the batches that start at `send_from`, and count them as sent.
 
-        Without the time, it does not extend the lease when the follower returns it. Returns None if the
-        session has ended.
+        Without batches the message is a heartbeat. Without `now`, the follower's echo does not extend the
+        lease. Returns None if the session has ended.
         """
         progress = self.followers.get(broker)
         if progress is None or not progress.verified or progress.session != session or self.retired:
@@ -252,9 +247,7 @@ class Leader:
         return log.synced_offset if self._guarantees.synced else log.next_offset
 
     def commit(self) -> int:
-        """Move the high watermark as far as possible and return it. Call it after appends and syncs of the
-        leader's log.
-        """
+        """Advance the high watermark as far as possible and return it. Call after each append or sync."""
         if self.retired or self.under_min_isr:
             return self.high_watermark
         least, durable = self._end, self._guarantees.synced
@@ -286,24 +279,22 @@ class Leader:
         )
 
     def leased(self, lease: Lease, now: float) -> bool:
-        """Whether the leader may send acks without asking other brokers. Another leader may exist already,
-        but not before the lease ends."""
+        """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
         if self.retired:
             return False
         return now < lease.until or lease.valid(now, self._followed_at(self.isr.successors))
 
     def followed(self, broker: str, session: int, since: float) -> None:
-        """A follower has confirmed that it followed this leader in this session at `since`, or later.
+        """Record that a follower still followed this leader in `session` at the time `since`.
 
-        This replaces `FetchPosition.leader_time` for followers that have everything and send no new
-        positions.
+        This replaces `FetchPosition.leader_time` for caught-up followers, which send no new positions.
         """
         progress = self.followers.get(broker)
         if progress is not None and progress.verified and progress.session == session:
             progress.followed(since, self._end, self._guarantees.synced)
 
     def _followed_at(self, brokers: Iterable[str]) -> list[float]:
-        """Return the times at which these brokers have certainly followed this leader."""
+        """Return the latest time at which each broker is known to have followed this leader."""
         return [self.followers[each].followed_at if each in self.followers else NEVER for each in brokers]
 
     # -- ISR
@@ -320,25 +311,21 @@ class Leader:
         self.isr.resolve(change, outcome, now)
         partition = outcome.partition if isinstance(outcome, Result) else None
         if partition is not None and partition.epoch > self.isr.epoch:
-            # Also if it was refused: the partition may have changed, perhaps by this very proposal if it
-            # arrived twice. Then nothing may be committed based on the previous ISR.
+            # Even a refusal may carry a newer partition, perhaps changed by a duplicate of this proposal.
+            # Nothing may then be committed based on the previous ISR.
             self.metadata(partition, self._broker_epochs, now)
         self.commit()
 
     def guarantee(self, guarantees: Guarantees) -> None:
-        """The stream has these guarantees from now on. `commit` is to be called then."""
+        """Apply changed guarantees of the stream. Call `commit` afterwards."""
         self._guarantees = guarantees
         self._count_isr()
         self._acks.require(durable=guarantees.synced)
 
     def metadata(self, partition: Partition | None, broker_epochs: Mapping[str, int], now: float) -> bool:
-        """Handle a change of the metadata. Returns whether this broker still leads. May move the high
-        watermark.
+        """Apply a metadata change, which may move the high watermark. Returns whether the broker still leads.
 
-        Arguments:
-            partition: None if it was deleted.
-            broker_epochs: those of the active brokers.
-            now: the time.
+        `partition` is None if it was deleted. `broker_epochs` has the epochs of the active brokers.
         """
         if partition is None or (partition.leader, partition.leader_epoch) != (self.broker, self.epoch):
             # The outcome of a proposal may be older than the known metadata.
@@ -363,6 +350,6 @@ class Leader:
         return not self.retired
 
     def retire(self) -> None:
-        """Stop leading: the first step of stepping down."""
+        """Stop committing, acking and replicating. This is the first step of stepping down."""
         self.retired = True
         self._acks.close()

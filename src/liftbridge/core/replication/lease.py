@@ -1,25 +1,24 @@
 """The lease of a leader: how long it may act without contact to the controller.
 
-A disconnected leader does not learn that another one was elected. Whatever needs the other replicas, such as
-the high watermark, stops by itself. Whatever does not, such as acks of the policy LEADER and reads from the
-leader, ends with the lease.
+A disconnected leader does not learn that another one was elected. Anything that needs the other replicas,
+such as advancing the high watermark, stops by itself. Acks with policy LEADER and reads from the leader need
+no other replica, so they stop when the lease expires.
 
-The controller declares a broker dead when no heartbeat has arrived for the session time. The answer to a
-heartbeat proves that it arrived at the time of sending or later. The lease is shorter than the session and
-counts from the time of sending. So no other leader is elected for silence before the lease ends, as long as
-the clocks run at nearly the same speed. The difference between the two durations is the tolerance.
-The controller answers only after a majority has confirmed, since the heartbeat arrived, that it still leads.
-And an answer counts here only when as much metadata is applied as the controller had then. So a broker that
-was fenced and is active again knows what it has lost.
+The controller declares a broker dead when no heartbeat has arrived for the session timeout. The lease is
+shorter than that timeout and counts from the moment at which the confirmed heartbeat was sent. A silent
+leader is therefore not replaced before its lease expires; the difference between the two durations is the
+tolerance for clock drift. The controller responds only after a majority has confirmed, since the heartbeat
+arrived, that it is still the controller. The broker counts a response only once it has applied as much
+metadata as the controller had, so a broker that was fenced knows which leaderships it has lost.
 
-If there is no controller, because one is being elected, a leader continues while all other in-sync and
-eligible replicas confirm within the lease that they follow it. The next leader is one of them and stops
-following, unless the election is unclean. In an unclean election, and when an operator moves leadership, two
-leaders may act for at most the duration of the lease. Components that cannot tolerate this first wait for the
-latest metadata, as `broker/internal_streams/cursors.py` does.
+While a controller is being elected, a leader continues as long as all other in-sync and eligible replicas
+confirm within the lease duration that they follow it. Unless the election is unclean, the next leader is one
+of those replicas and stops following first. After an unclean election, and when an operator moves leadership,
+two leaders may act for at most the duration of the lease. Components that cannot tolerate this first wait for
+the latest metadata, as `broker/internal_streams/cursors.py` does.
 
-Invariant: an answer counts from the time of its request, never from its arrival. A fetch position counts from
-the time at which the leader sent the message that the follower had received.
+Invariant: a response extends the lease from the time of its request, never from its arrival. Likewise, a
+fetch position counts from the time at which the leader sent the last message that the follower had received.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class Lease:
     """The lease of a broker for all partitions that it leads.
 
     Arguments:
-        duration: in the unit of all times here; shorter than the session timeout.
+        duration: in the same unit as `now`; shorter than the session timeout.
 
     Attributes:
         until: the end of the lease without further confirmations; read only.
@@ -45,22 +44,21 @@ class Lease:
         self._broker_epoch = 0
 
     def registered(self, broker_epoch: int) -> None:
-        """The broker has registered with this broker epoch. Earlier confirmations are void."""
+        """Record the broker epoch of the current registration. A new epoch voids earlier confirmations."""
         if broker_epoch != self._broker_epoch:
             self._broker_epoch = broker_epoch
             self.until = NEVER
 
     def confirmed(self, broker_epoch: int, sent: float) -> None:
-        """The controller has confirmed the heartbeat that was sent at `sent` with that broker epoch."""
+        """Extend the lease, because the controller has confirmed the heartbeat sent at the time `sent`."""
         if broker_epoch == self._broker_epoch:
             self.until = max(self.until, sent + self._duration)
 
     def valid(self, now: float, followed_at: Iterable[float] = ()) -> bool:
         """Whether a leader may act at `now`.
 
-        `followed_at`: for each possible next leader (`InSync.successors`), the time at which it has certainly
-            followed this leader (`Progress.followed_at`). Empty if there is none, which does not extend the
-            lease.
+        `followed_at` has, for each possible next leader (`InSync.successors`), the latest time at which it is
+        known to have followed this leader. An empty list does not extend the lease.
         """
         if now < self.until:
             return True

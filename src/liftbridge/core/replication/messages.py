@@ -1,10 +1,10 @@
 """The messages between the leader and the followers of one partition.
 
-Each message has its leader epoch, and all except `Fence` have the session. So delayed data of an earlier
-session is recognised. `codec.py` has their encoding, which sends only changes within a session.
+Each message carries its leader epoch and session, so delayed data of an earlier session is recognized.
+`codec.py` defines the encoding.
 
-The messages that each batch needs are not frozen, because a frozen dataclass takes five times as long to
-create. Only `LeaderCodec.decode_move` changes one.
+The messages that are created for every batch are not frozen, because a frozen dataclass takes five times as
+long to create. Only `LeaderCodec.decode_move` modifies one.
 """
 
 from __future__ import annotations
@@ -19,13 +19,11 @@ NEVER = float("-inf")
 
 
 class LogView(Protocol):
-    """The properties of a log that the protocol reads. `log.Log` has them. The protocol never changes a
-    log."""
+    """The read-only view of a log that the replication protocol needs. `log.Log` implements it."""
 
     @property
     def start_offset(self) -> int:
-        """The start of the log: the offset of the oldest record, or `next_offset` if there is none. A batch
-        starts there, too."""
+        """The offset of the oldest record, or `next_offset` if there is none. Always a batch boundary."""
 
     @property
     def next_offset(self) -> int:
@@ -49,12 +47,11 @@ class FetchPosition:
     """The position of a follower's log. It requests data and acknowledges received data.
 
     Attributes:
-        broker, broker_epoch: the follower's broker.
-        leader_epoch: that of the leader that it follows.
-        session: a higher number than before starts a session. Data that was sent in an earlier session is not
-            in the log, except below `next_offset`.
+        leader_epoch: the epoch of the leader that the follower is following.
+        session: a higher number than before starts a new session. The follower appends no more data from
+            earlier sessions.
         next_offset, last_epoch, synced_offset, log_start: as in `LogView`.
-        leader_time: the newest `Data.sent` that it had received in this leader epoch; NEVER for none.
+        leader_time: the latest `Data.sent` received in this leader epoch; NEVER for none.
     """
 
     broker: str
@@ -94,7 +91,7 @@ class Diverging:
 
 
 @dataclass(frozen=True, slots=True)
-class BeginAt:
+class LogStartAhead:
     """The leader's log starts after the follower's end. The follower has to drop its log and start there."""
 
     leader_epoch: int
@@ -103,7 +100,7 @@ class BeginAt:
 
 
 class Fence(Enum):
-    """The reason why a fetch position had no effect."""
+    """The reason why a leader rejects a fetch position."""
 
     OLD_LEADER_EPOCH = "the leader has a newer leader epoch"
     UNKNOWN_LEADER_EPOCH = "the leader does not know that leader epoch yet"
@@ -115,7 +112,7 @@ class Fence(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Fenced:
-    """A fetch position had no effect. `leader_epoch` is that of the answering broker."""
+    """The leader's rejection of a fetch position. `leader_epoch` is the epoch known to the responder."""
 
     leader_epoch: int
     session: int
@@ -124,13 +121,12 @@ class Fenced:
 
 @dataclass(slots=True, unsafe_hash=True)
 class Batch:
-    """Describes a batch of the leader's log, without its bytes.
+    """The description of a batch in the leader's log, without its bytes.
 
     Attributes:
-        first: the first offset that it covers, which is the end of the batch before it. So records that
-            compaction has removed in between are not a gap.
-        next_offset: its end; equal to `first` if it has no records, like the start of an epoch.
-        epoch: its leader epoch.
+        first: the first offset that it covers, which is the end of the previous batch. Records removed by
+            compaction therefore do not appear as a gap.
+        next_offset: its end; equal to `first` for an empty batch, such as the start of an epoch.
         size: in bytes.
     """
 
@@ -145,7 +141,7 @@ class Data:
     """Batches in the order of the leader's log. Without batches it is a heartbeat.
 
     Attributes:
-        high_watermark: that of the leader at the time of sending.
+        high_watermark: the leader's high watermark at the time of sending.
         log_start: the start of the leader's log.
         sent: time of sending by the leader's clock. Followers return it to the leader.
     """
@@ -158,5 +154,5 @@ class Data:
     sent: float = NEVER
 
 
-Answer: TypeAlias = Accepted | Diverging | BeginAt | Fenced
+Answer: TypeAlias = Accepted | Diverging | LogStartAhead | Fenced
 ToFollower: TypeAlias = Answer | Data

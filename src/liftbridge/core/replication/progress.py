@@ -1,12 +1,9 @@
-"""What a leader knows about one follower in one leader epoch.
+"""The leader's record of one follower's replication progress in one leader epoch.
 
 Invariants:
-- Everything that is known about the follower's log was reported in this leader epoch, and compared with the
-  leader's log.
-- The position is that of the latest fetch position, even if it is lower than before: a log that has lost its
-  end counts with what remains.
-- `last_caught_up` is a time at which the follower had everything that the leader had, or has received it
-  since.
+- Everything known about the follower's log was reported in this leader epoch and compared with the leader's.
+- The latest fetch position counts, even if it is lower than before, because a log can lose its tail.
+- The follower has everything that the leader had at the time `last_caught_up`.
 """
 
 from __future__ import annotations
@@ -18,19 +15,18 @@ from liftbridge.core.replication.messages import NEVER, FetchPosition
 
 @dataclass(slots=True)
 class Progress:
-    """The known state of one follower.
+    """The replication progress of one follower, as its leader knows it.
 
     Attributes:
-        broker_epoch, session: those of its newest fetch position.
+        broker_epoch, session: from its latest fetch position.
         verified: whether its position was compared with the leader's log and matches.
         next_offset, synced_offset, log_start: as in its last fetch position.
         sent_offset, sent_epoch: the end of the follower's log when all sent data has arrived: its next
             offset, and the epoch of its last batch.
         last_fetch: time of its last fetch position.
-        followed_at: the time at which the leader sent the newest message that the follower has confirmed. So
-            it followed this leader then or later. The arrival of a fetch position proves nothing, because it
-            may have been delayed.
-        last_caught_up: see above; NEVER if it never was.
+        followed_at: when the leader sent the latest message that the follower has confirmed. The arrival
+            time of a fetch position would prove nothing, because it may have been delayed.
+        last_caught_up: the latest time for which it has all of the leader's records; NEVER if there is none.
         left_isr_at: when the leader learned that it had left the ISR; NEVER if it has not.
     """
 
@@ -65,8 +61,8 @@ class Progress:
             return fetch.session < self.session
         return self.verified and fetch.next_offset < self.next_offset
 
-    def doubted(self, fetch: FetchPosition, now: float) -> None:
-        """Its log diverges from the leader's. No part of it counts until it matches."""
+    def record_divergence(self, fetch: FetchPosition, now: float) -> None:
+        """Record a fetch position that diverges from the leader's log. The follower no longer counts."""
         self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
         self.verified = False
         self.last_fetch = now
@@ -74,7 +70,7 @@ class Progress:
         self._mark_offset = None
 
     def stated(self, fetch: FetchPosition, end: int, durable: bool, now: float) -> None:
-        """Its log matches the leader's, which ends at `end`."""
+        """Record a fetch position that matches the leader's log, which ends at `end`."""
         if not self.verified or self.renewed(fetch):
             self.sent_offset, self.sent_epoch = fetch.next_offset, fetch.last_epoch
             self._mark_offset = None
@@ -90,18 +86,18 @@ class Progress:
         self._note_caught_up(end, self.position(durable), now)
 
     def followed(self, since: float, end: int, durable: bool) -> None:
-        """It has confirmed that it followed its leader, whose log ends at `end`, at `since` or later."""
+        """Record that the follower still followed at the time `since`. The leader's log ends at `end`."""
         self.followed_at = max(self.followed_at, since)
         if self.position(durable) >= end:
             self.last_caught_up = max(self.last_caught_up, since)
 
     def _note_caught_up(self, end: int, position: int, now: float) -> None:
-        """Under load, the leader's log grows constantly, so a follower never reports its current end, even if
-        it keeps up. Therefore the follower is compared with an earlier end, and counts as caught up at that
-        time when it has reached it (KAFKA-4485).
+        """Update `last_caught_up`.
 
-        This mark stays until it is reached. If each fetch position moved it, frequent ones would move it away
-        before the data arrives.
+        Under load the leader's log grows constantly, so even a follower that keeps up never reports its
+        current end. The leader therefore marks an earlier end, and once the follower reaches the mark, it
+        counts as caught up at the time of the mark (KAFKA-4485). The mark stays until it is reached, because
+        frequent fetch positions would otherwise move it ahead before the data arrives.
         """
         if position >= end:
             self.last_caught_up = now

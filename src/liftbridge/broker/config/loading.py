@@ -1,0 +1,236 @@
+"""Combines the file, the environment and the command line into a complete and checked `Config`.
+
+Invariant: a setting that this server cannot honor is refused, never ignored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from liftbridge.broker.config import sources
+from liftbridge.broker.config.image_defaults import apply_image_defaults
+from liftbridge.broker.config.keys import (
+    DEFAULT_DATA_ROOT,
+    SECTIONS,
+    ClusteringConfig,
+    Config,
+    TlsConfig,
+    all_keys,
+    section_fields,
+)
+from liftbridge.broker.config.secret_files import with_secrets
+from liftbridge.broker.config.values import ConfigError, Setting
+from liftbridge.broker.config.written_values import SECRETS, separate_ports
+from liftbridge.log.encryption_keys import OLD_KEYS_SETTING, VARIABLE, Keyring, MasterKeyError
+from liftbridge.log.options import MAX_SEGMENT_BYTES
+from liftbridge.protocol.credentials import is_loopback
+from liftbridge.util.quantities import MINUTE, SECOND
+
+_KEYS = frozenset(all_keys())
+
+
+def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, str]) -> Config:
+    """Return the configuration. The command line overrides the environment, which overrides the file.
+
+    Args:
+        path: the YAML file, or None. No default location is searched.
+        flags: command-line settings by key, as returned by `liftbridge.cli.flags.parse_flags`.
+
+    Raises:
+        ConfigError: an unreadable file, an unknown key, an invalid value or an unsupported feature.
+    """
+    from_file = sources.from_file(path) if path is not None else {}
+    sources.check_keys(from_file, _KEYS)
+    from_environment, ignored = sources.from_environment(environ, _KEYS)
+    settings = with_secrets(from_file)
+    settings.update(with_secrets(from_environment))
+    settings.update(with_secrets(sources.from_flags(flags)))
+    sources.check_keys(settings, _KEYS)
+    ignored += apply_image_defaults(settings, from_file, environ)
+    given = {key: setting for key, setting in settings.items() if setting.value is not None}
+    two_ports = separate_ports(given)
+    config = _complete(_build(given), given)
+    _check_combinations(config)
+    config = _with_keys(config, environ)
+    empty = [key for key, setting in settings.items() if setting.value is None and key in SECRETS]
+    warnings = [*ignored, *two_ports, *map(_no_secret, empty), *_warnings(config, given, environ)]
+    return replace(config, warnings=tuple(warnings))
+
+
+def _no_secret(key: str) -> str:
+    return f"{key} has no value, so there is none; a text that begins with # needs quotes"
+
+
+def namespace_of(path: str | None, environ: Mapping[str, str]) -> str:
+    """Return `clustering.namespace` as `load` would, without checking other keys. Raises ConfigError."""
+    key = "clustering.namespace"
+    settings = sources.from_file(path) if path is not None else {}
+    settings.update(sources.from_environment(environ, (key,))[0])
+    given = {key: settings[key]} if key in settings and settings[key].value is not None else {}
+    return ClusteringConfig(**_read("clustering", given)).namespace
+
+
+def _build(given: Mapping[str, Setting]) -> Config:
+    sections = {name: section(**_read(name, given)) for name, section in SECTIONS.items()}
+    return Config(**_read("", given), **sections)
+
+
+def _read(section: str, given: Mapping[str, Setting]) -> dict[str, Any]:
+    return {
+        item.name: item.metadata["kind"].read(key, given[key])
+        for key, item in section_fields(section)
+        if key in given
+    }
+
+
+# Defaults that depend on other values
+
+
+def _complete(config: Config, given: Mapping[str, Setting]) -> Config:
+    """Fill in defaults that depend on other values, and replace each zero that means "default"."""
+    streams, clustering, nats = config.streams, config.clustering, config.nats
+    age = streams.segment_max_age if "streams.segment.max.age" in given else 0
+    age = age or streams.retention_max_age
+    streams = replace(
+        streams,
+        segment_max_age=max(age, SECOND) if age else 0,
+        segment_max_bytes=streams.segment_max_bytes or 1_073_741_824,
+        cleaner_interval=streams.cleaner_interval or 5 * MINUTE,
+        compact_max_goroutines=streams.compact_max_goroutines or 10,
+        # A retention time for tombstones implies that they are enabled.
+        compact_tombstones=(
+            streams.compact_tombstones
+            if "streams.compact.tombstones" in given
+            else "streams.compact.tombstone.retention" in given
+        ),
+    )
+    clustering = replace(clustering, raft_snapshot_threshold=clustering.raft_snapshot_threshold or 8192)
+    if "nats.embedded" not in given:
+        nats = replace(nats, embedded=nats.embedded_config is not None)
+    data_dir = config.data_dir
+    if "data.dir" not in given or data_dir is None:  # an empty text is read as None
+        data_dir = DEFAULT_DATA_ROOT / clustering.namespace
+    return replace(config, streams=streams, clustering=clustering, nats=nats, data_dir=data_dir)
+
+
+# Checks across keys
+
+
+def _check_combinations(config: Config) -> None:
+    tls, nats = config.tls, config.nats
+    _check_pair("tls.key", tls.key, "tls.cert", tls.cert)
+    _check_pair("nats.tls.key", nats.tls_key, "nats.tls.cert", nats.tls_cert)
+    if tls.client_auth_enabled and not tls.enabled:
+        raise ConfigError("tls.client.auth.enabled: true needs TLS; set tls.key and tls.cert too")
+    _check_authorization(tls)
+    tokens = tls.client_authz_enabled and tls.client_authz_tokens is not None
+    if tokens and not tls.enabled and not is_loopback(config.bind_address[0]):
+        raise ConfigError(
+            "tls.client.authz.tokens without TLS would let tokens cross the network in plain text; "
+            "set tls.key and tls.cert, or listen on this machine only (listen: 127.0.0.1:9292)"
+        )
+    _check_http(config)
+    if nats.password is not None and nats.user is None:
+        raise ConfigError("nats.password is set without nats.user; set both, or nats.token for a token")
+    ways = {"nats.user": nats.user, "nats.token": nats.token, "nats.credentials": nats.credentials}
+    used = [key for key, value in ways.items() if value is not None]
+    if len(used) > 1:
+        raise ConfigError(f"{' and '.join(used)} are different ways to log in to NATS; set one of them")
+    if config.cursors.stream_replication_factor == 0:
+        raise ConfigError(
+            "cursors.stream.replication.factor: 0 is not accepted; give -1 (three, when there are as many "
+            "servers) or more"
+        )
+
+
+def _check_authorization(tls: TlsConfig) -> None:
+    if not tls.client_authz_enabled:
+        return
+    if not tls.client_auth_enabled and tls.client_authz_tokens is None:
+        raise ConfigError(
+            "tls.client.authz.enabled: true needs to know clients; set tls.client.auth.enabled: true, or "
+            "tls.client.authz.tokens"
+        )
+    files = {
+        "tls.client.authz.model": tls.client_authz_model,
+        "tls.client.authz.policy": tls.client_authz_policy,
+    }
+    for key, path in files.items():
+        if path is None:
+            raise ConfigError(f"tls.client.authz.enabled: true needs {key}; name the file there")
+
+
+def _check_http(config: Config) -> None:
+    http, tls = config.http, config.tls
+    if not http.authz_enabled:
+        return
+    if not tls.client_authz_enabled or tls.client_authz_tokens is None:
+        raise ConfigError(
+            "http.authz.enabled: true needs to know clients by their tokens; set tls.client.authz.enabled "
+            "and tls.client.authz.tokens"
+        )
+    if http.listen is not None and not tls.enabled and not is_loopback(http.listen.host):
+        raise ConfigError(
+            "http.authz.enabled: true without TLS would let tokens cross the network in plain text; set "
+            "tls.key and tls.cert, or an address of this machine as http.listen"
+        )
+
+
+def _check_pair(one: str, one_value: object, other: str, other_value: object) -> None:
+    if (one_value is None) != (other_value is None):
+        given, missing = (one, other) if other_value is None else (other, one)
+        raise ConfigError(f"{given} is set without {missing}; TLS needs both files")
+
+
+def _with_keys(config: Config, environ: Mapping[str, str]) -> Config:
+    """Load the master keys. They are not settings: their text is used verbatim and never shown."""
+    streams = config.streams
+    try:
+        keyring = Keyring.load(environ)
+    except MasterKeyError as error:
+        if streams.encryption:
+            raise ConfigError(f"streams.encryption: true needs a master key: {error}") from None
+        return replace(config, keyring_problem=str(error))
+    if streams.encryption_old_keys_file is not None:
+        try:
+            keyring = Keyring.load(environ, streams.encryption_old_keys_file)
+        except MasterKeyError as error:
+            raise ConfigError(f"{OLD_KEYS_SETTING} cannot be used: {error}") from None
+    return replace(config, keyring=keyring)
+
+
+def _warnings(config: Config, given: Mapping[str, Setting], environ: Mapping[str, str]) -> list[str]:
+    found = []
+    listen, host = config.listen, config.client_host
+    if host is not None and listen is not None and "port" not in given and listen.port != config.port:
+        found.append(
+            f"listen has port {listen.port}, but clients connect to {host}:{config.port}, because host is "
+            "set and port is not; set port to one that clients can reach"
+        )
+    if config.streams.segment_max_bytes > MAX_SEGMENT_BYTES:
+        found.append(
+            "streams.segment.max.bytes is more than a segment can have; "
+            f"segments get {MAX_SEGMENT_BYTES} bytes"
+        )
+    if config.tls.client_auth_ca is not None and not config.tls.client_auth_enabled:
+        found.append("tls.client.auth.ca has no effect while tls.client.auth.enabled is false")
+    if config.clustering.tls_ca is not None and not config.tls.enabled:
+        found.append("clustering.tls.ca has no effect without tls.cert and tls.key")
+    for key, file in (("policy", config.tls.client_authz_policy), ("tokens", config.tls.client_authz_tokens)):
+        if file is not None and not config.tls.client_authz_enabled:
+            found.append(f"tls.client.authz.{key} has no effect while tls.client.authz.enabled is false")
+    if config.nats.embedded_config is not None and not config.nats.embedded:
+        found.append("nats.embedded.config has no effect while nats.embedded is false")
+    servers = given.get("nats.servers")
+    if servers is not None and servers.origin == sources.COMMAND_LINE and "@" in str(servers.value):
+        found.append(
+            "--nats-servers has a password or token, which everybody on this machine can see in the list of "
+            "processes (ps); use nats.user with nats.password.file, or nats.token.file"
+        )
+    if config.keyring is None and environ.get(VARIABLE):
+        found.append(f"{config.keyring_problem}; without one no encrypted stream can be created or read")
+    elif config.keyring is None and config.streams.encryption_old_keys_file is not None:
+        found.append(f"{OLD_KEYS_SETTING} has no effect while {VARIABLE} is not set")
+    return found
