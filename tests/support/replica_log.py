@@ -85,7 +85,7 @@ class ReplicaLog:
             )
 
     def behind(self, offset: int, epoch: int) -> list[Stored]:
-        """The batches that follow a log which ends at `offset` in `epoch`, as in `SendFrom`."""
+        """The batches that follow a log which ends at `offset` in `epoch`, as in `SendPosition`."""
         return [
             batch
             for batch in self.batches

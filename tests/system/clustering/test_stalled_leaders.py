@@ -76,4 +76,6 @@ def test_leader_with_a_hanging_disk_is_replaced(network):
         network.machines[leader].well()
     found = values(network.named(follower).api(), "orders", 3, number)
     assert found == [b"before", b"waits", b"after"]
-    assert "does not say in time" not in network.named(follower).log  # nobody has asked the one that hangs
+    assert (
+        "did not respond in time about the held" not in network.named(follower).log
+    )  # nobody has asked the one that hangs

@@ -35,4 +35,4 @@ def test_leader_stays_if_no_disk_has_room(tmp_path):
             server.wait_log("messages are refused")
         leaders = [described(api, "orders", each).leader for each in range(2)]
         assert sorted(leaders) == ["s0", "s1"]
-        assert not any("others are to lead" in server.log for server in servers.all)
+        assert not any("partitions to other servers" in server.log for server in servers.all)

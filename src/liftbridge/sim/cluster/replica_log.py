@@ -159,7 +159,7 @@ class ReplicaLog:
         return self._records[start - self._base : end - self._base]
 
     def behind(self, offset: int, epoch: int, limit: int) -> list[Stored]:
-        """Return at most `limit` batches that follow a log with that end in that epoch, as `SendFrom`
+        """Return at most `limit` batches that follow a log with that end in that epoch, as `SendPosition`
         says."""
         batches = self.batches
         at = bisect_left(batches, offset, key=_FIRST)
