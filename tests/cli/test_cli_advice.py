@@ -13,9 +13,9 @@ from secured import locked_pair
 
 import liftbridge
 import liftbridge.client as lc
+from liftbridge.admin.errors import Exit, explain
 from liftbridge.cli import main
-from liftbridge.cli.common.exits import Exit, explain
-from liftbridge.cli.flags import COMMANDS
+from liftbridge.cli.commands import COMMANDS
 from liftbridge.client._connections.routing import NoLeaderError
 
 START = "start a server with `liftbridge dev`"

@@ -10,8 +10,8 @@ from cli_support import NOBODY, cli, on_terminal, started
 from servers import Servers, described, until, values
 
 from liftbridge import __version__
-from liftbridge.cli.clusters.moves import moves_in
-from liftbridge.cli.common.exits import CommandError, Exit
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.move_file import read_moves
 from liftbridge.proto import api_pb2
 
 
@@ -107,7 +107,7 @@ def test_elect_makes_the_given_server_leader(three):
     done = cli(three[2], "cluster", "elect", name, "-p", "0", "--leader", absent, "--json", status=1)
     assert done.documents[0]["leader"] in replicas[0]
     assert "no replica" in done.documents[0]["refusal"]
-    assert json.loads(done.err)["error"] == "1 partition has not got the leader that was wanted"
+    assert json.loads(done.err)["error"] == "1 partition did not get the requested leader"
 
 
 def test_unclean_election_requires_a_flag_and_confirmation(three):
@@ -125,7 +125,7 @@ def test_unclean_election_requires_a_flag_and_confirmation(three):
     until(lambda: not described(follower.api(), name).leader)
 
     elect = ("cluster", "elect", name, "--unclean")
-    assert cli(follower, *elect, status=2).err.endswith("--yes says that it may\n")
+    assert cli(follower, *elect, status=2).err.endswith("add --yes to proceed\n")
     asked, shown = on_terminal(follower, *elect, typed=b"no\n")
     assert asked == 1
     assert f"Partition 0 of stream {name} has no leader." in shown
@@ -148,7 +148,7 @@ def test_missing_names_are_reported(three):
     """Each kind of error has its own exit status and advice."""
     for command in (("drain", "s9"), ("drain", "s9", "--end"), ("elect", "--leader", "s9")):
         done = cli(three[0], "cluster", *command, status=3)
-        assert "'s9'; `liftbridge cluster brokers` shows who there is" in done.err
+        assert "'s9'; `liftbridge cluster brokers` lists the servers" in done.err
     assert "liftbridge stream list" in cli(three[0], "cluster", "elect", "nothing", status=3).err
     assert cli(NOBODY, "cluster", "status", status=5).out == ""
 
@@ -158,13 +158,13 @@ def test_missing_names_are_reported(three):
     [
         (("elect", "-p", "1"), "--partition needs the name of a stream"),
         (("elect", "--unclean", "--yes"), "--unclean needs the name of a stream"),
-        (("reassign",), "say either STREAM and --to, or --file"),
-        (("reassign", "x"), "say either STREAM and --to, or --file"),
-        (("reassign", "x", "--file", "-"), "say either STREAM and --to, or --file"),
-        (("reassign", "x", "--to", "s1,,s2"), "'s1,,s2' are no servers"),
-        (("reassign", "x", "--to", "s1,s1"), "each once"),
+        (("reassign",), "give either STREAM and --to, or --file"),
+        (("reassign", "x"), "give either STREAM and --to, or --file"),
+        (("reassign", "x", "--file", "-"), "give either STREAM and --to, or --file"),
+        (("reassign", "x", "--to", "s1,,s2"), "'s1,,s2' is not a list of servers"),
+        (("reassign", "x", "--to", "s1,s1"), "distinct ids"),
         (("reassign", "--file", "/nonexistent"), "/nonexistent: No such file"),
-        (("replicas", "x", "0"), "'0' is no whole number from 1"),
+        (("replicas", "x", "0"), "'0' is not an integer from 1"),
         (("partitions", "x"), "required: count"),
         (("drain",), "required: SERVER"),
         ((), "required: ACTION"),
@@ -194,8 +194,8 @@ def test_invalid_command_line_is_rejected(arguments, text):
 def test_invalid_moves_are_rejected(line, tmp_path):
     file = tmp_path / "moves"
     file.write_bytes(b'{"stream": "x", "partition": 0, "replicas": ["a"]}\n\n' + line)
-    with pytest.raises(CommandError, match="line 3: this is no move; a line is") as refused:
-        moves_in(str(file))
+    with pytest.raises(CommandError, match="line 3: this is not a valid move; a line is") as refused:
+        read_moves(str(file))
     assert refused.value.status is Exit.USAGE
 
 
@@ -203,7 +203,7 @@ def test_invalid_moves_are_rejected(line, tmp_path):
 def test_moves_may_come_from_windows(encoding, tmp_path):
     file = tmp_path / "moves"
     file.write_bytes('{"stream": "Küche", "partition": 0, "replicas": ["a"]}\r\n'.encode(encoding))
-    (move,) = moves_in(str(file))
+    (move,) = read_moves(str(file))
     assert (move.stream, move.replicas) == ("Küche", ("a",))
 
 

@@ -186,8 +186,7 @@ def test_completion_scripts_have_valid_syntax(folder, shell):
 def test_completion_scripts_contain_every_flag(folder):
     import importlib
 
-    from liftbridge.cli.flags import COMMANDS
-    from liftbridge.cli.main import module_of
+    from liftbridge.cli.commands import COMMANDS, module_of
     from liftbridge.cli.shell.completion import command_of
 
     scripts = {shell: (folder / shell).read_text() for shell in HAS}

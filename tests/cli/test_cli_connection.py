@@ -16,9 +16,9 @@ from cli_support import COMMAND, NOBODY, cli, environment, on_terminal
 from harness import Server, freeze
 from secured import Files
 
-from liftbridge.cli.common import context_file
-from liftbridge.cli.common.context_file import Contexts
-from liftbridge.cli.common.exits import CommandError
+from liftbridge.admin import context_file
+from liftbridge.admin.context_file import SavedContexts
+from liftbridge.admin.errors import CommandError
 
 TALKING = [
     ("stream", "list"),
@@ -72,8 +72,8 @@ def test_first_reachable_server_is_asked(shared):
         (("--server", "nowhere"), {}, "--server: "),
         (("--server", "a:b"), {}, "--server: "),
         (("--server", "http://127.0.0.1:1"), {}, "not of the form host:port"),
-        (("--timeout", "0"), {}, "'0' is no time to wait"),
-        (("--timeout", "soon"), {}, "no duration"),
+        (("--timeout", "0"), {}, "'0' is not a valid duration here"),
+        (("--timeout", "soon"), {}, "not a duration"),
         (("--tls-ca", "/nonexistent/ca"), {}, "/nonexistent/ca"),
         (("--tls-ca", "/dev/null"), {}, "/dev/null"),
         (("--tls-key", "/dev/null"), {}, "--tls-key"),
@@ -143,16 +143,16 @@ def test_flags_come_before_the_environment(shared):
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("{", "mend it"),
-        ("[]", "mend it"),
-        ('{"contexts": {}, "secret": 1}', "nothing else"),
+        ("{", "fix the file"),
+        ("[]", "fix the file"),
+        ('{"contexts": {}, "secret": 1}', "with only"),
         ('{"contexts": {"a": {"password": "x"}}}', "no setting 'password'"),
         ('{"contexts": {"a": {"tls": "yes"}}}', "`tls`"),
         ('{"contexts": {"a": {"timeout": true}}}', "`timeout`"),
         ('{"contexts": {"a": {"servers": "x:1"}}}', "`servers`"),
         ('{"contexts": {}, "current": "a"}', "no context"),
-        ('{"contexts": {"a": {"servers": ["nowhere"]}}, "current": "a"}', "save it anew"),
-        ("[" * 100_000, "mend it"),
+        ('{"contexts": {"a": {"servers": ["nowhere"]}}, "current": "a"}', "save the context again"),
+        ("[" * 100_000, "fix the file"),
     ],
 )
 def test_invalid_context_file_is_named(tmp_path, content, text):
@@ -165,7 +165,7 @@ def test_invalid_context_file_is_named(tmp_path, content, text):
 
 
 def test_invalid_context_is_rejected_and_paths_become_absolute(tmp_path):
-    assert "no name for a context" in cli(None, "context", "save", "../x", home=tmp_path, status=2).err
+    assert "not a valid context name" in cli(None, "context", "save", "../x", home=tmp_path, status=2).err
     assert "--tls-cert" in cli(None, "context", "save", "x", "--tls-key", "k", home=tmp_path, status=2).err
     ran = subprocess.run(
         [*COMMAND, "context", "save", "x", "--tls-ca", "ca.pem"], cwd=tmp_path, env=environment(tmp_path)
@@ -285,7 +285,7 @@ def test_unknown_command_is_reported_with_help():
 
 
 def test_help_names_every_command():
-    from liftbridge.cli.flags import COMMANDS
+    from liftbridge.cli.commands import COMMANDS
 
     text = cli(None, "--help").out
     for name in COMMANDS:
@@ -322,13 +322,13 @@ def test_commands_need_no_home_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "home", Mock(side_effect=RuntimeError("no home")))
     assert context_file.load(context_file.path({})).contexts == {}
     with pytest.raises(CommandError, match="set XDG_CONFIG_HOME"):
-        context_file.save(context_file.path({}), Contexts())
+        context_file.save(context_file.path({}), SavedContexts())
 
 
 def test_unreadable_contexts_are_an_error_only_in_the_own_home(tmp_path, monkeypatch):
     file = context_file.path({"XDG_CONFIG_HOME": str(tmp_path)})
     monkeypatch.setattr(Path, "open", Mock(side_effect=PermissionError(13, "Permission denied")))
-    with pytest.raises(CommandError, match="check who may read it"):
+    with pytest.raises(CommandError, match="check its permissions"):
         context_file.load(file)
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     assert context_file.load(file).contexts == {}

@@ -78,7 +78,7 @@ def test_single_server_grows_to_three_and_restarts(tmp_path):
             assert cli(address, "subscribe", "greetings", "--until-end").out.endswith("Good morning\n")
         cli(servers[0][1], "stream", "create", "copies", "--replication-factor", "3")
         os.kill(int(servers[1][2]), signal.SIGKILL)
-        running.wait("server2 has ended and is started again")
+        running.wait("server2 has exited and will be restarted")
         assert running.stop() == 0
         assert "lost the connection to NATS" not in running.printed, "it goes last"
     with dev(tmp_path, 3) as running:
@@ -97,11 +97,11 @@ def test_single_server_grows_to_three_and_restarts(tmp_path):
 def test_removed_server_is_not_restarted(tmp_path):
     with dev(tmp_path, 3) as running:
         cli(SERVED.search(running.printed)[2], "cluster", "remove", "server3", "--wait")
-        running.wait("server3 belongs to the cluster no more and is left alone")
+        running.wait("server3 is no longer a member of the cluster and is not restarted")
         assert running.stop() == 0
     with dev(tmp_path, 3) as running:
         assert [name for name, _, _ in SERVED.findall(running.printed)] == ["server1", "server2"]
-        assert "server3 belongs to the cluster no more and is left alone" in running.printed
+        assert "server3 is no longer a member of the cluster and is not restarted" in running.printed
         assert running.stop() == 0
 
 
@@ -110,5 +110,5 @@ def test_failed_start_is_reported_with_the_server_name(tmp_path):
     (tmp_path / "server2" / "liftbridge").write_bytes(b"nonsense")
     running = Dev(tmp_path, 2)
     assert running.process.wait(TIMEOUT) == 1
-    running.wait("server2 has not come up")
+    running.wait("server2 failed to start")
     assert re.search(r"^server2  liftbridge: .* is damaged", running.printed, re.MULTILINE)

@@ -8,8 +8,8 @@ from harness import Nats, Server
 from ports import free_port
 from test_cli_dev import Dev
 
-from liftbridge.cli.common.exits import CommandError
-from liftbridge.cli.servers.dev_nats import running_nats
+from liftbridge.admin.dev.nats_probe import running_nats
+from liftbridge.admin.errors import CommandError
 
 NAMESPACE = "liftbridge-default"
 
@@ -62,7 +62,7 @@ def test_other_program_on_the_nats_port_is_reported(greeting):
 
         thread = threading.Thread(target=answer)
         thread.start()
-        with pytest.raises(CommandError, match=r"no NATS server.*--nats-port"):
+        with pytest.raises(CommandError, match=r"not a NATS server.*--nats-port"):
             running_nats(listener.getsockname()[1], NAMESPACE)
         thread.join()
 

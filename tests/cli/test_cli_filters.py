@@ -4,7 +4,7 @@ import pytest
 from calls import TIMEOUT, create, fresh
 from cli_support import cli, on_terminal
 
-from liftbridge.cli.reading.message_format import message_format
+from liftbridge.cli.messages.formats import message_format
 from liftbridge.client import Message
 from liftbridge.proto import api_pb2
 

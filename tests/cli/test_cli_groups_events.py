@@ -9,7 +9,7 @@ from cli_support import cli, line_of, on_terminal, started
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.cli.consumers.group_members import describe_groups, list_groups
+from liftbridge.admin.groups import describe_groups, list_groups
 from liftbridge.proto import api_pb2
 
 
@@ -34,7 +34,7 @@ def test_cursor_commands_set_and_get_offsets(shared, stubs):
     assert cli(shared, "cursor", "get", "c", name, "--partition", "4", "--json").documents[0]["offset"] == 9
     request = api_pb2.FetchCursorRequest(stream=name, cursorId="c", partition=4)
     assert stubs.FetchCursor(request, timeout=30).offset == 9
-    assert "no whole number" in cli(shared, "cursor", "set", "c", name, "x", status=2).err
+    assert "not an integer" in cli(shared, "cursor", "set", "c", name, "x", status=2).err
 
 
 def test_group_describe_shows_members_and_lag(shared, stubs):
@@ -97,7 +97,7 @@ def test_group_reset_moves_positions_unless_it_has_members(shared, stubs):
     join(stubs, group, "one", name)
     assert "'one'" in cli(shared, "group", "reset", group, "--to", "earliest", status=1).err
     leave(stubs, group, "one")
-    assert "is no position" in cli(shared, "group", "reset", group, "--to", "x", status=2).err
+    assert "is not a position" in cli(shared, "group", "reset", group, "--to", "x", status=2).err
 
 
 async def test_groups_are_found_through_activity_stream_and_cursors(shared, stubs):
@@ -201,8 +201,8 @@ def test_forged_event_does_not_hide_others(shared, stubs):
     ("arguments", "text"),
     [
         (("--op", "explode"), "invalid choice"),
-        (("--from", "x"), "is no position"),
-        (("--new-only", "--until-end"), "there is none"),
+        (("--from", "x"), "is not a position"),
+        (("--new-only", "--until-end"), "no message lies between"),
     ],
 )
 def test_invalid_command_line_exits_with_status_2(shared, arguments, text):

@@ -250,7 +250,7 @@ def test_dump_prints_index_entries(tmp_path):
     entries = [document for document in found if document["type"] == "index-entry"]
     assert [(entry["offset"], entry["position"]) for entry in entries] == [(n, 4096) for n in (0, 3, 6, 9)]
     assert entries[1]["timestamp_before"] == START + 2
-    assert f"  offset 3 at byte 4096, behind {AT}0.000000002Z" in run("dump", "--index", directory)
+    assert f"  offset 3 at byte 4096, after {AT}0.000000002Z" in run("dump", "--index", directory)
 
 
 def test_dump_continues_after_damage_and_reports_it(tmp_path):

@@ -2,12 +2,12 @@
 
 import pytest
 
-from liftbridge.cli.common.parsing import Parser, suggestion
+from liftbridge.cli.common.parsing import CommandParser, suggestion
 
 
 @pytest.fixture
 def parser():
-    top = Parser(prog="test")
+    top = CommandParser(prog="test")
     top.add_argument("name")
     top.add_argument("value", nargs="?")
     top.add_argument("--key", "-k")
@@ -71,7 +71,7 @@ def test_parse_error_is_one_line_with_a_suggestion(parser, capsys, line, text):
 
 
 def test_unambiguous_abbreviation_of_a_flag_is_accepted(capsys):
-    parser = Parser(allow_abbrev=True)
+    parser = CommandParser(allow_abbrev=True)
     parser.add_argument("--nodes", type=int)
     parser.add_argument("--nats-port", type=int)
     parser.add_argument("more", nargs="?")
@@ -82,7 +82,7 @@ def test_unambiguous_abbreviation_of_a_flag_is_accepted(capsys):
 
 
 def test_actions_have_hidden_short_names():
-    parser = Parser(prog="test")
+    parser = CommandParser(prog="test")
     actions = parser.add_subparsers(metavar="ACTION")
     for name in ("list", "delete", "info"):
         actions.add_parser(name, help=f"the action {name}").set_defaults(done=name)

@@ -12,7 +12,7 @@ from calls import NatsClient, create, fresh, partition_metadata, publish, read, 
 from cli_support import NOBODY, cli, line_of, on_terminal, started
 from harness import freeze
 
-from liftbridge.cli.publishing.input_formats import Defaults, spellings
+from liftbridge.admin.publishing.input_formats import MessageDefaults, separator_variants
 
 MANY = 100_000
 
@@ -237,7 +237,7 @@ def test_empty_input_and_skipped_lines_are_reported(shared, stubs, tmp_path):
     (tmp_path / "blank").write_bytes(b"\n  \r\n")
     done = cli(shared, "publish", "--stream", name, "--file", str(tmp_path / "blank"))
     assert done.err == (
-        "liftbridge: 2 blank lines were passed over; --exact publishes them as empty messages\n"
+        "liftbridge: 2 blank lines were skipped; --exact publishes them as empty messages\n"
         f"liftbridge: {tmp_path}/blank {nothing}"
     )
 
@@ -299,12 +299,12 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
     ("line", "text"),
     [
         ("{", "docs/guides/cli.md"),
-        ("[1]", "no JSON object"),
+        ("[1]", "not a JSON object"),
         ("{}", "there is no value"),
-        ('{"value": 1}', "value must be a text"),
-        ('{"value_base64": "?"}', "no base64"),
+        ('{"value": 1}', "value must be a string"),
+        ('{"value_base64": "?"}', "not valid base64"),
         ('{"value": "x", "colour": 1}', "no field 'colour'"),
-        ('{"value": "x", "partition": -1}', "no partition"),
+        ('{"value": "x", "partition": -1}', "not a partition number"),
         ('{"value": "x", "headers": {"a": 1}}', "header 'a'"),
         ('{"value": "x", "headers": []}', "headers must be an object"),
         ('{"value": "\\ud800"}', "docs/guides/cli.md"),
@@ -331,12 +331,12 @@ def test_invalid_json_message_is_rejected(shared, stubs, line, text):
         (("s", "x", "--partitioner", "key"), "--partitioner goes with --stream"),
         (("s", "x", "--file", "f"), "VALUE"),
         (("s", "--stream", "--expected-offset", "1"), "one message"),
-        (("s", "--stream", "-p", "1", "--partitioner", "key"), "nothing for a --partitioner"),
+        (("s", "--stream", "-p", "1", "--partitioner", "key"), "cannot be combined with --partitioner"),
         (("s", "--rate", "0"), "--rate 0"),
         (("s", "--rate", "nan"), "--rate nan"),
         (("s", "--key-separator", ""), "--key-separator"),
         (("s", "x", "--nats", "nats://u:secret@h"), "--nats-creds"),
-        (("s", "x", "--nats", "nats://h", "--key", "k"), "neither stream nor key"),
+        (("s", "x", "--nats", "nats://h", "--key", "k"), "cannot be combined with --stream"),
         (("s", "--file", "/nonexistent/f"), "/nonexistent/f"),
         (("s", "--file", "/"), "Is a directory"),
         (("s", "x", "--header", "novalue"), "NAME=VALUE"),
@@ -353,7 +353,7 @@ def test_invalid_command_line_exits_with_status_2(shared, arguments, text):
     [("\\t", b"k\tv"), ("\\x1f", b"k\x1fv"), ("\\t", b"k\\tv"), ("\\", b"k\\v"), ("\\\\", b"k\\\\v")],
 )
 def test_key_separator_has_escapes_and_keeps_its_literal_meaning(separator, line):
-    message = Defaults(separators=spellings(separator)).outgoing(line, "line 1")
+    message = MessageDefaults(separators=separator_variants(separator)).outgoing(line, "line 1")
     assert (message.key, message.value) == (b"k", b"v")
 
 

@@ -87,8 +87,8 @@ def test_publish_delays_jobs(shared, client):
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        (["--delay", "10"], "no duration"),
-        (["--deliver-at", "tomorrow"], "no time"),
+        (["--delay", "10"], "not a duration"),
+        (["--deliver-at", "tomorrow"], "not a time"),
         (["--delay", "1s", "--deliver-at", "now"], "not allowed with"),
         (["--delay", "1s", "--nats", "nats://127.0.0.1:1"], "leave --nats out"),
     ],

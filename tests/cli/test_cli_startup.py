@@ -9,7 +9,7 @@ import pytest
 from calls import TIMEOUT, create, read_all
 from cli_support import COMMAND, cli, environment
 
-from liftbridge.cli.flags import COMMANDS, SHORT_COMMANDS
+from liftbridge.cli.commands import COMMANDS, SHORT_COMMANDS
 
 SLOW = (
     "anyio",

@@ -6,9 +6,10 @@ import pytest
 from calls import create, publish, publish_many, read_all
 from cli_support import cli, on_terminal
 
-from liftbridge.cli.common.values import duration, size
-from liftbridge.cli.streams.settings import duration_text, size_text
+from liftbridge.admin.formatting import size_text
+from liftbridge.admin.values import duration, size
 from liftbridge.proto import api_pb2
+from liftbridge.util.formatting import duration_text
 
 
 def offsets(stubs, name, partition=0):
@@ -35,7 +36,7 @@ def test_edit_prints_the_changed_settings(shared, stubs):
 
 def test_invalid_edit_is_rejected(shared, stubs):
     name = create(stubs)
-    assert "say what to change" in cli(shared, "stream", "edit", name, status=2).err
+    assert "name a setting to change" in cli(shared, "stream", "edit", name, status=2).err
     assert "invalid choice: 'colour'" in cli(None, "stream", "edit", name, "--reset", "colour", status=2).err
     assert "more than the 1 replicas" in cli(shared, "stream", "edit", name, "--min-isr", "2", status=1).err
 
@@ -78,7 +79,7 @@ def test_purge_removes_messages_before_an_offset_or_time(shared, stubs):
         ((), "one of the arguments --before --all is required"),
         (("--all", "--before", "3"), "not allowed with"),
         (("--before", "latest"), "neither an offset nor a time"),
-        (("--before", "soon"), "'soon' is no position"),
+        (("--before", "soon"), "'soon' is not a position"),
     ],
 )
 def test_purge_without_a_valid_limit_is_rejected(arguments, text):
@@ -97,7 +98,7 @@ def test_purge_on_a_terminal_asks_for_confirmation(shared, stubs):
 
 def test_help_says_that_whole_files_are_deleted():
     text = " ".join(cli(None, "stream", "create", "--help").out.split())
-    assert "Retention deletes whole files" in text
+    assert "Retention deletes whole segment files" in text
 
 
 @pytest.mark.parametrize("text", ["1ms", "90s", "1h30m", "7d", "1d1ms"])

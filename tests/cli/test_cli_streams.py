@@ -55,12 +55,12 @@ def test_settings_reach_the_server(shared, stubs):
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (("create", "x", "--partitions", "0"), "'0' is no whole number from 1"),
-        (("create", "x", "--partitions", "99999999999"), "no whole number"),
-        (("create", "x", "--retention-max-age", "soon"), "'soon' is no duration"),
+        (("create", "x", "--partitions", "0"), "'0' is not an integer from 1"),
+        (("create", "x", "--partitions", "99999999999"), "not an integer"),
+        (("create", "x", "--retention-max-age", "soon"), "'soon' is not a duration"),
         (("create", "x", "--part", "2"), "did you mean --partitions?"),
         (("create",), "required: name"),
-        (("pause", "x", "--partition", "-1"), "no whole number"),
+        (("pause", "x", "--partition", "-1"), "not an integer"),
         (("fly",), "invalid choice: 'fly'"),
         ((), "required: ACTION"),
     ],

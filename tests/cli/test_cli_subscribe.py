@@ -187,20 +187,20 @@ def test_each_output_format_shows_all_fields(shared, stubs):
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (("--from", "yesterday-ish"), "is no position"),
-        (("--from", "5 minutes ago"), "is no position"),
+        (("--from", "yesterday-ish"), "is not a position"),
+        (("--from", "5 minutes ago"), "is not a position"),
         (("--to", "99999999999999999999"), "greater than any offset"),
-        (("--from", "5", "--to", "3"), "--to lies before --from"),
-        (("--from", "1h ago", "--to", "2h ago"), "--to lies before --from"),
+        (("--from", "5", "--to", "3"), "--to is before --from"),
+        (("--from", "1h ago", "--to", "2h ago"), "--to is before --from"),
         (("--to", "2999-01-01T00:00:00Z"), "in the future"),
-        (("--new-only", "--until-end"), "there is none"),
+        (("--new-only", "--until-end"), "no message lies between"),
         (("--reverse", "--to", "latest"), "--reverse"),
         (("--reverse", "--follow"), "nothing to --follow"),
-        (("--reverse", "--from", "3", "--to", "5"), "--to lies before --from"),
+        (("--reverse", "--from", "3", "--to", "5"), "--to is before --from"),
         (("--follow", "--until-end"), "not allowed with"),
         (("--raw", "--null"), "not allowed with"),
         (("--key-match", "("), "--key-match"),
-        (("--count", "0"), "no whole number"),
+        (("--count", "0"), "not an integer"),
     ],
 )
 def test_invalid_command_line_exits_with_status_2(shared, numbers, arguments, text):
@@ -284,9 +284,9 @@ def test_follow_continues_after_a_restart(tmp_path, how):
                 assert server.stop() == 0
             else:
                 server.kill()
-            assert "waiting for one" in line_of(process.stderr)
+            assert "lost its server" in line_of(process.stderr)
             server.start()
-            assert "serves it again" in line_of(process.stderr)
+            assert "has reconnected" in line_of(process.stderr)
             publish(server.api(), name, b"after")
             document = json.loads(line_of(process.stdout))
             assert (document["offset"], document["value"]) == (1, "after")

@@ -117,7 +117,7 @@ def test_message_that_is_no_object_is_an_error_unless_its_bytes_are_written(shar
     client.create_stream(name := fresh())
     publish(client, name, [b'{"a": 1}', b"oops"])
     command = "table", name, "--value-as=json", f"--to={tmp_path / 'a.parquet'}"
-    assert "offset 1 of partition 0 is no JSON object" in cli(shared, *command, status=1).err
+    assert "offset 1 of partition 0 is not a JSON object" in cli(shared, *command, status=1).err
     assert list(tmp_path.iterdir()) == []
     cli(shared, *command, "--column=a", "--column=raw_value")
 
@@ -163,7 +163,7 @@ def test_terminal_shows_progress(shared, shop, tmp_path):
         ("--to {}/a.xlsx", 2, "or give --format"),
         ("--to {}/a.csv --value-as bytes", 2, "CSV cannot have bytes"),
         ("--to {}/a.csv --from new", 2, "start of a table"),
-        ("--to {}/a.csv --schema a:int", 2, "it is no JSON"),
+        ("--to {}/a.csv --schema a:int", 2, "it is not valid JSON"),
         ('--to {}/a.csv --schema ["decimal"]', 2, "write bool, int"),
         ("--to {}/a.csv --header a=1 --header a=2", 2, "two values"),
         ("--to {0}/a.csv --source {0}/a.csv", 2, "would replace --source"),

@@ -12,10 +12,10 @@ from typing import Any
 from harness import start_command
 from starlette.testclient import TestClient
 
-from liftbridge.cli.common.session import Target
+from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.client import BrokerState, BrokerStatus
-from liftbridge.console.app import Settings, make_app
-from liftbridge.console.watch import Watch
+from liftbridge.console.app import ConsoleSettings, make_app
+from liftbridge.console.poller import ClusterPoller
 
 CONFIG = {"cursors.stream.partitions": 2, "activity.stream.enabled": True}
 OURS = {"x-liftbridge-console": "1"}
@@ -48,8 +48,8 @@ class Console:
 @contextlib.contextmanager
 def opened(address: str, **settings: Any) -> Iterator[Console]:
     """A console for the server at that address."""
-    watch = Watch(Target((address,), None, 10.0))
-    app = make_app(watch, Settings(**settings))
+    poller = ClusterPoller(ConnectionTarget((address,), None, 10.0))
+    app = make_app(poller, ConsoleSettings(**settings))
     with TestClient(app, base_url=URL, headers=OURS) as http:
         yield Console(http)
 

@@ -10,9 +10,9 @@ from servers import described, metadata, values
 
 from liftbridge.cli.main import _parser
 from liftbridge.console.actions import ACTIONS
-from liftbridge.console.answers import RefusedError
-from liftbridge.console.arguments import OFFERED, Arguments, choices_of, setting, setting_flag
-from liftbridge.console.command_line import Command, quoted
+from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, choices_of, setting, setting_flag
+from liftbridge.console.command_line import CommandLine, quoted
+from liftbridge.console.responses import ApiError
 
 EXAMPLES = {
     "create-stream": {
@@ -54,7 +54,7 @@ EXAMPLES = {
 
 @pytest.mark.parametrize("action", ACTIONS)
 def test_each_command_line_is_one_that_exists(action):
-    command = ACTIONS[action].command(Arguments(EXAMPLES[action]))
+    command = ACTIONS[action].command(ActionArguments(EXAMPLES[action]))
     words = command.words(("--server", "127.0.0.1:9292"))
     options = _parser(words[0]).parse_args(words[1:])
     assert options.server == ["127.0.0.1:9292"]
@@ -106,7 +106,7 @@ def test_settings_are_changed_and_follow_the_server_again(console, stubs):
     assert own() == {"retention_max_age": "1d12h", "min_isr": "1"}
     console.do("edit-stream", name="edited", reset={"min_isr": "yes"})
     assert own() == {"retention_max_age": "1d12h"}
-    assert "nothing is changed" in console.post("preview/edit-stream", 400, name="edited")["error"]
+    assert "no setting has been changed" in console.post("preview/edit-stream", 400, name="edited")["error"]
 
 
 def test_a_purge_says_before_what_it_removes(console, stubs):
@@ -135,7 +135,7 @@ def test_what_the_cluster_refuses_has_its_reason(console, shared):
     ("action", "given", "word"),
     [
         ("create-stream", {}, "name is missing"),
-        ("create-stream", {"name": 3}, "not a text"),
+        ("create-stream", {"name": 3}, "not a string"),
         ("create-stream", {"name": "a", "partitions": "many"}, "whole number"),
         ("create-stream", {"name": "a", "partitions": 0}, "between"),
         ("create-stream", {"name": "a", "settings": {"colour": "red"}}, "colour"),
@@ -158,10 +158,10 @@ def test_what_is_no_json_object(console):
     assert console.http.post("/api/do/explode", json={}).status_code == 404
 
 
-@pytest.mark.parametrize("name", OFFERED)
+@pytest.mark.parametrize("name", OFFERED_SETTINGS)
 def test_each_setting_has_a_flag(name):
     examples = {"duration": "1h", "size": "1MB", "number": "2"}
-    text = examples.get(OFFERED[name].kind) or next(iter(choices_of(OFFERED[name])))
+    text = examples.get(OFFERED_SETTINGS[name].kind) or next(iter(choices_of(OFFERED_SETTINGS[name])))
     flag, value = setting_flag(name, text)
     words = ["create", "orders", flag] + ([] if value is None else [value])
     assert getattr(_parser("stream").parse_args(words), name) == setting(name, text)
@@ -182,11 +182,11 @@ def test_words_stay_on_one_line(word, shown):
 
 
 def test_arguments_that_look_like_flags():
-    command = Command("stream delete", ("--all",), (("--yes", None),))
+    command = CommandLine("stream delete", ("--all",), (("--yes", None),))
     assert command.line(("--server", "a:1")) == "liftbridge stream delete --yes --server a:1 -- --all"
 
 
 def test_whole_numbers_have_limits():
     for value in (True, "1e3", "٣", 2**70, None):
-        with pytest.raises(RefusedError):
-            Arguments({"n": value}).whole("n")
+        with pytest.raises(ApiError):
+            ActionArguments({"n": value}).integer("n")

@@ -13,8 +13,8 @@ from console_support import started
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 from liftbridge.client import sync
-from liftbridge.console.command_line import Command
-from liftbridge.console.findings import Finding
+from liftbridge.console.command_line import CommandLine
+from liftbridge.console.findings import HealthFinding
 from liftbridge.console.overview import finding_document
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file as tokens
@@ -31,7 +31,7 @@ PAGES = {
     "groups": "shop-readers",
     "group?id=shop-readers": "Positions",
     "queues": "shop-mails",
-    "queue?stream=shop-mails&group=senders": "comes again at",
+    "queue?stream=shop-mails&group=senders": "next attempt at",
     "events": "Stream shop-orders was created",
     "cluster": "controller",
 }
@@ -158,8 +158,8 @@ def test_a_chosen_theme_replaces_that_of_the_browser(browser, url):
 
 def test_a_problem_fits_a_narrow_screen(browser, url):
     words = "The server does not answer the others. " * 5
-    command = Command("cluster remove", ("a-server-with-a-long-name.example.org",))
-    problem = finding_document(Finding("away", "warn", "It is away", words, words, command), ())
+    command = CommandLine("cluster remove", ("a-server-with-a-long-name.example.org",))
+    problem = finding_document(HealthFinding("away", "warn", "It is away", words, words, command), ())
 
     def add_problem(route):
         found = route.fetch()
@@ -299,7 +299,7 @@ def test_steps_between_messages_pass_over_gaps(browser, url, console, stubs):
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
 def test_filters_match_exactly_or_in_part(browser, url, size):
     with page_of(browser, f"{url}#/stream?name=shop-orders&key=customer", size) as page:
-        page.get_by_text("searched, and none fits").wait_for()
+        page.get_by_text("searched, and none matches").wait_for()
         page.get_by_label("How filters match").select_option("part")
         page.get_by_text("customer-1").first.wait_for()
         assert page.evaluate("document.documentElement.scrollWidth") <= size[0]
@@ -310,7 +310,7 @@ def test_new_messages_appear_by_themselves(browser, url, stubs):
     with page_of(browser, f"{url}#/stream?name=live-page&live=1") as page:
         with page.expect_response(lambda response: "/api/news" in response.url):
             page.reload()
-        page.get_by_text("New ones appear").wait_for()
+        page.get_by_text("New messages appear").wait_for()
         publish(stubs, "live-page", b"just now")
         page.get_by_text("just now").wait_for()
 
@@ -322,7 +322,7 @@ def test_more_live_tabs_than_a_browser_has_connections(browser, url, stubs):
         pages = [context.new_page() for _ in range(8)]
         for page in pages:
             page.goto(f"{url}#/stream?name=live-tabs&live=1")
-            page.get_by_text("New ones appear").wait_for(timeout=15_000)
+            page.get_by_text("New messages appear").wait_for(timeout=15_000)
         publish(stubs, "live-tabs", b"for everybody")
         for page in pages:
             page.get_by_text("for everybody").wait_for(timeout=15_000)

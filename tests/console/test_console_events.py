@@ -51,7 +51,7 @@ def stored(**event):
                     groupId="g", consumerId="c", expired=True
                 ),
             },
-            "c was removed from group g, as it was not heard of",
+            "c was removed from group g because its session expired",
         ),
         ({"op": 99}, "op-99"),
     ],

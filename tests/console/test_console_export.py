@@ -12,7 +12,7 @@ from calls import create, publish, publish_many, read_all
 from harness import run_command
 
 from liftbridge.client import Message
-from liftbridge.console.export_formats import Csv
+from liftbridge.console.export_formats import CsvFormat
 
 
 def export(console, stream, form="jsonl", **search):
@@ -66,7 +66,7 @@ def test_json_lines_can_be_published_without_a_loss(shared, console, stubs):
 
 
 def csv_of(values, separator=","):
-    form = Csv(separator)
+    form = CsvFormat(separator)
     messages = (Message(0, value, value, 1, "=s", 0, "+a;@b", "", {"h": value}) for value in values)
     return form.head() + "".join(map(form.row, messages)), form
 

@@ -8,7 +8,7 @@ from console_support import server_status as server
 from liftbridge.client import BrokerState, BrokerStatus, ClusterStatus, Metadata, PartitionStatus, Problem
 from liftbridge.client._cluster.upgrades import UpgradeStatus
 from liftbridge.console.findings import findings_of, level_of
-from liftbridge.console.snapshot import Snapshot
+from liftbridge.console.snapshot import ClusterSnapshot
 
 
 def partition(number=0, **fields):
@@ -26,7 +26,7 @@ def found(*troubled, servers=("a", "b", "c"), away=(), **counts):
     )
     zero = {"offline": 0, "under_min_isr": 0, "under_replicated": 0, "moving": 0}
     status = ClusterStatus("id", "a", brokers, 1, 9, **{**zero, **counts}, troubled=troubled, feature_level=1)
-    return findings_of(Snapshot(1.0, 0.0, status, Metadata({}, {}), {}, {}, {}))
+    return findings_of(ClusterSnapshot(1.0, 0.0, status, Metadata({}, {}), {}, {}, {}))
 
 
 def test_nothing_is_wrong():

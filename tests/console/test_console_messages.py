@@ -8,7 +8,7 @@ from calls import create
 from google.protobuf import descriptor_pb2
 
 from liftbridge.client import Message
-from liftbridge.console.shown import Filter, bytes_document
+from liftbridge.console.message_model import MessageFilter, bytes_document
 from liftbridge.proto import api_pb2
 
 
@@ -175,13 +175,13 @@ def message(**fields):
     ],
 )
 def test_filters(wanted, fits):
-    assert Filter(**wanted).lets(message()) is fits
+    assert MessageFilter(**wanted).matches(message()) is fits
 
 
 def test_subject_with_wildcards_is_left_to_the_server():
-    wanted = Filter(subject="shop.*")
+    wanted = MessageFilter(subject="shop.*")
     assert wanted.in_server() == {"subjects": ["shop.*"]}
-    assert wanted.lets(message(subject="shop.orders.1", partition=1))
+    assert wanted.matches(message(subject="shop.orders.1", partition=1))
 
 
 def descriptors():

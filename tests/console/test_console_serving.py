@@ -12,9 +12,9 @@ from calls import TIMEOUT, create, publish, until
 from console_support import OURS, environment, nobody, started
 from harness import run_command
 
-from liftbridge.cli.common.exits import CommandError
-from liftbridge.cli.servers.dev_servers import start_beside
-from liftbridge.console.serving import Options, Place, login_of, place_of, url_of
+from liftbridge.admin.dev.settings import start_console_process
+from liftbridge.admin.errors import CommandError
+from liftbridge.console.serving import ConsoleOptions, ListenAddress, login_of, parse_listen_address, url_of
 from liftbridge.protocol import token_file as tokens
 
 
@@ -124,21 +124,21 @@ def test_command_lines_that_make_no_sense(flags, word):
     ],
 )
 def test_others_need_a_login(listen, private, tmp_path):
-    place = place_of(listen)
+    place = parse_listen_address(listen)
     assert place.private is private
     if private:
-        assert login_of(Options(), place) is None
+        assert login_of(ConsoleOptions(), place) is None
     else:
         with pytest.raises(CommandError, match="needs a login"):
-            login_of(Options(), place)
-    assert login_of(Options(user_header="X-User"), place) is None
+            login_of(ConsoleOptions(), place)
+    assert login_of(ConsoleOptions(user_header="X-User"), place) is None
     file = tmp_path / "people"
     tokens.change(file, lambda _: (tokens.with_password("ann", tokens.NEVER, "correct horse battery")[0],))
-    assert login_of(Options(auth_file=file), place) is not None
+    assert login_of(ConsoleOptions(auth_file=file), place) is not None
 
 
 def test_all_interfaces_have_ipv4_and_ipv6():
-    listeners = place_of(":0").listen()
+    listeners = parse_listen_address(":0").listen()
     port = listeners[0].getsockname()[1]
     assert f":{port}/" in url_of(listeners[0])
     for host in ("127.0.0.1", *(["::1"] if len(listeners) > 1 else [])):
@@ -149,11 +149,11 @@ def test_all_interfaces_have_ipv4_and_ipv6():
 
 def test_a_port_in_use_is_named(shared):
     with pytest.raises(CommandError, match="choose another address or port"):
-        Place("127.0.0.1", shared.grpc_port).listen()
+        ListenAddress("127.0.0.1", shared.grpc_port).listen()
 
 
 def test_a_console_beside_a_server_ends_with_whoever_started_it(shared):
-    url, process = start_beside([shared.address], 0)
+    url, process = start_console_process([shared.address], 0)
     with process:
         assert httpx.get(f"{url}api/session", headers=OURS, timeout=TIMEOUT).json()["changes"] is True
         process.stdin.close()
@@ -161,7 +161,7 @@ def test_a_console_beside_a_server_ends_with_whoever_started_it(shared):
 
 
 def test_a_console_beside_a_server_takes_another_port_if_its_own_is_in_use(shared):
-    url, process = start_beside([shared.address], shared.grpc_port)
+    url, process = start_console_process([shared.address], shared.grpc_port)
     with process:
         assert str(shared.grpc_port) not in url
         process.stdin.close()

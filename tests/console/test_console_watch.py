@@ -7,17 +7,17 @@ import trio
 from calls import create, publish
 from console_support import server_status as server
 
-from liftbridge.cli.common.session import Target
+from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.client import ClusterStatus, Metadata, PartitionInfo, Problem, StreamInfo
 from liftbridge.client.values import EventTimestamps
-from liftbridge.console import watch as watching
-from liftbridge.console.changes import Changes
-from liftbridge.console.findings import Finding
-from liftbridge.console.history import POINTS, ManySeries, Series
+from liftbridge.console import poller as watching
+from liftbridge.console.changes import ChangeLog
+from liftbridge.console.findings import HealthFinding
+from liftbridge.console.history import POINTS, KeyedTimeSeries, TimeSeries
 from liftbridge.console.overview import SILENT, health_document, overview_document, servers_of
-from liftbridge.console.snapshot import Snapshot, summary_of
+from liftbridge.console.poller import INTERVAL, MAX_INTERVAL, SLOW_POLL_MARGIN, ClusterPoller
+from liftbridge.console.snapshot import ClusterSnapshot, summary_of
 from liftbridge.console.streams import row_document
-from liftbridge.console.watch import INTERVAL, LATE_SECONDS, LONGEST_INTERVAL, Watch
 
 NEVER = EventTimestamps(0, 0)
 
@@ -31,11 +31,11 @@ def seen(leaders, servers=("a", "b")):
         for number, leader in enumerate(leaders)
     }
     metadata = Metadata({}, {"orders": StreamInfo("orders", "orders", 1, partitions)})
-    return Snapshot(1.0, 0.0, status, metadata, {}, {}, {})
+    return ClusterSnapshot(1.0, 0.0, status, metadata, {}, {}, {})
 
 
 def changes(before, now):
-    found = Changes()
+    found = ChangeLog()
     found.compare(before, now)
     return [(each.kind, each.text) for each in found.all]
 
@@ -59,9 +59,9 @@ def test_servers_that_come_and_go():
 
 
 def test_problems_that_begin_and_end():
-    found = Changes()
-    problem = Finding("offline", "bad", "1 partition without a leader")
-    found.compare_findings((), (problem, Finding("moving", "note", "moving")))
+    found = ChangeLog()
+    problem = HealthFinding("offline", "bad", "1 partition without a leader")
+    found.compare_findings((), (problem, HealthFinding("moving", "note", "moving")))
     found.compare_findings((problem,), ())
     assert [(each.text, each.level) for each in found.all] == [
         ("1 partition without a leader", "bad"),
@@ -70,14 +70,14 @@ def test_problems_that_begin_and_end():
 
 
 def test_the_pauses_follow_the_looks_except_the_first():
-    watch = Watch(Target((), None, 1.0))
-    for took, interval in ((9.0, INTERVAL), (0.01, INTERVAL), (0.5, 5.0), (9.0, LONGEST_INTERVAL)):
-        watch.take(replace(seen("a"), took=took))
-        assert watch.interval == interval
+    poller = ClusterPoller(ConnectionTarget((), None, 1.0))
+    for took, interval in ((9.0, INTERVAL), (0.01, INTERVAL), (0.5, 5.0), (9.0, MAX_INTERVAL)):
+        poller.take(replace(seen("a"), took=took))
+        assert poller.interval == interval
 
 
 async def test_whoever_comes_back_ends_the_long_pause(monkeypatch):
-    monkeypatch.setattr(watching, "WATCHED_SECONDS", 0.0)  # everybody is away at once
+    monkeypatch.setattr(watching, "VIEWER_TIMEOUT", 0.0)  # everybody is away at once
     monkeypatch.setattr(watching, "IDLE_INTERVAL", 1000.0)
     looks = []
 
@@ -88,13 +88,13 @@ async def test_whoever_comes_back_ends_the_long_pause(monkeypatch):
     async def glance(client):
         return None
 
-    monkeypatch.setattr(watching, "look", look)
-    monkeypatch.setattr(watching, "glance", glance)
-    watch = Watch(Target((), None, 1.0))
+    monkeypatch.setattr(watching, "take_snapshot", look)
+    monkeypatch.setattr(watching, "take_partial_snapshot", glance)
+    poller = ClusterPoller(ConnectionTarget((), None, 1.0))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(watch._watch, None)
+        nursery.start_soon(poller._watch, None)
         for count in range(1, 4):
-            await watch.latest()
+            await poller.latest()
             with trio.fail_after(5):
                 while len(looks) < count:
                     await trio.sleep(0.01)
@@ -102,12 +102,12 @@ async def test_whoever_comes_back_ends_the_long_pause(monkeypatch):
 
 
 def test_a_look_that_takes_too_long_is_told(monkeypatch):
-    watch = Watch(Target((), None, 1.0))
-    watch.take(seen("a"))
-    watch._begun += 1
-    assert health_document(watch, ())["level"] == "good"
-    watch._begun_clock -= LATE_SECONDS + 1
-    found = overview_document(watch, watch.snapshot, ())
+    poller = ClusterPoller(ConnectionTarget((), None, 1.0))
+    poller.take(seen("a"))
+    poller._begun += 1
+    assert health_document(poller, ())["level"] == "good"
+    poller._begun_clock -= SLOW_POLL_MARGIN + 1
+    found = overview_document(poller, poller.snapshot, ())
     assert found["level"] == "warn"
     assert "No complete answer for 4 seconds" in found["findings"][0]["detail"]
     assert {each["state"] for each in found["servers"]} == {"unknown"}
@@ -117,7 +117,9 @@ def test_rates_that_nobody_may_know_are_not_called_zero():
     snapshot = seen("a")
     row = summary_of(snapshot.metadata.streams["orders"], None, {})
     assert row_document(row)["in"] is None
-    shown = overview_document(Watch(Target((), None, 1.0)), replace(snapshot, streams={"orders": row}), ())
+    shown = overview_document(
+        ClusterPoller(ConnectionTarget((), None, 1.0)), replace(snapshot, streams={"orders": row}), ()
+    )
     assert shown["totals"]["in"] is None
 
 
@@ -131,28 +133,28 @@ def test_a_server_that_does_not_answer_is_not_shown_as_up():
 
 
 def test_what_nobody_may_know_is_not_called_well():
-    watch = Watch(Target((), None, 1.0))
-    watch.take(replace(seen("a"), status=None, missing=("The health is not known.",)))
-    assert health_document(watch, ())["level"] == "warn"  # a replica is not in sync, as everybody can see
+    poller = ClusterPoller(ConnectionTarget((), None, 1.0))
+    poller.take(replace(seen("a"), status=None, missing=("The health is not known.",)))
+    assert health_document(poller, ())["level"] == "warn"  # a replica is not in sync, as everybody can see
     metadata = Metadata({}, {})
-    watch.take(replace(seen("a"), status=None, metadata=metadata))
-    assert health_document(watch, ())["level"] == "unknown"
+    poller.take(replace(seen("a"), status=None, metadata=metadata))
+    assert health_document(poller, ())["level"] == "unknown"
 
 
 def test_the_servers_are_shown_before_the_streams_are_known():
-    watch = Watch(Target((), None, 1.0))
+    poller = ClusterPoller(ConnectionTarget((), None, 1.0))
     first = replace(seen(""), metadata=Metadata({}, {}), partial=True)
-    watch.take(first)
-    shown = overview_document(watch, first, ())
+    poller.take(first)
+    shown = overview_document(poller, first, ())
     assert (shown["partial"], shown["level"], len(shown["servers"])) == (True, "good", 2)
     assert shown["totals"]["streams"] is None
-    watch.take(seen("a"))
-    assert list(watch.changes.all) == []
-    assert watch.traffic.document()["time"] == [1.0]
+    poller.take(seen("a"))
+    assert list(poller.changes.all) == []
+    assert poller.traffic.document()["time"] == [1.0]
 
 
 def test_a_series_keeps_the_newest_points():
-    series = Series(("in", "out"))
+    series = TimeSeries(("in", "out"))
     for number in range(2 * POINTS):
         series.add(number, **{"in": number, "out": None})
     document = series.document()
@@ -163,7 +165,7 @@ def test_a_series_keeps_the_newest_points():
 
 
 def test_series_of_what_is_gone_are_forgotten():
-    many = ManySeries(("lag",))
+    many = KeyedTimeSeries(("lag",))
     many.add(1, {"a": {"lag": 1}, "b": {"lag": 2}})
     many.add(2, {"b": {"lag": 3}})
     assert many.document("b") == {"time": [1, 2], "lag": [2, 3]}

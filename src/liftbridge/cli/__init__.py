@@ -1,10 +1,10 @@
-"""The command line."""
+"""The `liftbridge` command line: argument parsing and output. `liftbridge.admin` has the operations."""
 
 import liftbridge
 
 if not hasattr(liftbridge, "__version__"):
     raise SystemExit(
-        "liftbridge: files of this installation are missing, as happens when liftbridge-client is "
-        "uninstalled beside it; install it again with `pip install --force-reinstall --no-deps .` in its "
-        "repository"
+        "liftbridge: this installation is missing files, which happens when liftbridge-client is "
+        "uninstalled from the same environment; reinstall it with `pip install --force-reinstall --no-deps "
+        ".` in its repository"
     )

@@ -1,12 +1,7 @@
-"""The command `liftbridge`: `liftbridge [flags]` starts a server, and `liftbridge COMMAND` runs a command.
+"""The entry point: `liftbridge [flags]` starts a server, and `liftbridge COMMAND` runs a command.
 
-`exits.py` has the exit statuses, and `log_tools.py` those of `liftbridge log`. A command is a module of this
-package with a function `parser`, whose `run` executes it; a line in `COMMANDS` of `flags.py` registers it.
-Modules are imported when they are needed, because a command that sends one request should not load the code
-of the server.
-`deferred.py` has what commands import to stay fast.
-
-Tests: tests/system/server/test_server_lifecycle.py, tests/cli/test_cli_startup.py.
+`commands.py` lists the commands, and `liftbridge.admin.errors` defines their exit statuses. Every command
+pays for this module's imports, so it imports as little as possible.
 """
 
 from __future__ import annotations
@@ -19,64 +14,37 @@ import sys
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.flags import COMMANDS, SHELLS, SHORT_COMMANDS, parse_flags, spellings
+from liftbridge.cli.commands import COMMANDS, SHELLS, SHORT_COMMANDS, module_of
+from liftbridge.cli.flags import parse_flags, spellings
 from liftbridge.util import termination
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterator
 
-_FOLDER = os.path.dirname(__file__)  # noqa: PTH120  # importing pathlib takes a tenth of the time there is
-_MODULES = {
-    "dev": "servers.dev",
-    "console": "servers.console",
-    "stream": "streams.stream",
-    "publish": "publishing.publish",
-    "subscribe": "reading.subscribe",
-    "get": "reading.get",
-    "explain": "reading.explain",
-    "table": "reading.table",
-    "cursor": "consumers.cursor",
-    "group": "consumers.group",
-    "queue": "consumers.queue",
-    "backup": "transfer.backup",
-    "restore": "transfer.restore",
-    "mirror": "transfer.mirror",
-    "cluster": "clusters.cluster",
-    "top": "streams.top",
-    "events": "reading.events",
-    "context": "shell.context",
-    "token": "servers.token",
-    "nats-permissions": "servers.nats_permissions",
-    "import": "transfer.importing",
-    "log": "logs.log",
-    "sim": "servers.sim",
-    "cheat": "shell.cheat",
-    "completion": "shell.completion",
-}
-# These handle signals themselves.
-_OWN_SIGNALS = ("dev", "console")
+_FOLDER = os.path.dirname(__file__)  # noqa: PTH120  # pathlib is slow to import
+_COMMANDS_WITH_SIGNAL_HANDLERS = ("dev", "console")
 
 
 def main() -> int:
-    """Run the command line; returns the exit status."""
+    """Run the command line and return the exit status."""
     _open_standard_files()
     try:
         try:
             return _run(sys.argv[1:])
         finally:
-            with _printing():
+            with _reporting_write_errors():
                 pass
     except BrokenPipeError:
         _drop_output()
-        return 0  # whoever read the output wants no more of it
+        return 0  # the reader of the output has exited
     finally:
-        gc.freeze()  # what goes with the process need not be looked through before
+        gc.freeze()  # skip the final garbage collection, since the process is exiting
 
 
 @contextmanager
-def _printing() -> Iterator[None]:
-    """Say it when something cannot be printed, for example because a disk is full."""
+def _reporting_write_errors() -> Iterator[None]:
+    """Flush standard output after the block, and exit with status 1 if writing fails, as on a full disk."""
     try:
         yield
         sys.stdout.flush()
@@ -89,21 +57,23 @@ def _printing() -> Iterator[None]:
 
 
 def _drop_output() -> None:
-    """Keep Python from trying to write it again at the end."""
+    """Redirect standard output to /dev/null, so that Python's flush at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 
 
 def _open_standard_files() -> None:
-    """Open what whoever started this process has closed. Otherwise a connection could get the number of
-    standard output, and a server would receive what is meant for a terminal."""
+    """Open /dev/null on any standard descriptor that the parent process left closed.
+
+    Otherwise a socket could be assigned descriptor 1, and command output would be sent to a server.
+    """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             try:
                 os.fstat(number)
             except OSError:
-                os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is this one
+                os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor, which is `number`
             mode = "r" if number == 0 else "w"
-            setattr(sys, name, open(number, mode, closefd=False))  # noqa: SIM115  # for the process
+            setattr(sys, name, open(number, mode, closefd=False))  # noqa: SIM115  # stays open until exit
 
 
 def _run(arguments: list[str]) -> int:
@@ -115,22 +85,22 @@ def _run(arguments: list[str]) -> int:
         return _print_completion(arguments[1])
     if arguments and arguments[0] in COMMANDS:
         parser = _parser(arguments[0])
-        with _printing():  # its help
+        with _reporting_write_errors():  # parsing may print the help
             options = parser.parse_args(arguments[1:])
         return _run_command(options, arguments[0])
     if arguments and arguments[0] == "server":
         arguments = arguments[1:]
     elif arguments and not arguments[0].startswith("-"):
-        from liftbridge.cli.common.parsing import suggestion  # only a mistake needs it
+        from liftbridge.cli.common.parsing import suggestion  # imported late, since only errors need it
 
         likely = suggestion(arguments[0], [*COMMANDS, "server"])
         meant = f"did you mean {likely}? See" if likely else f"there are {', '.join(COMMANDS)}; see"
         text = f"there is no command {arguments[0]!r}: {meant} `liftbridge --help`"
         print(f"liftbridge: {text}", file=sys.stderr)
         return 2
-    with _printing():
+    with _reporting_write_errors():
         path, overrides = parse_flags(arguments)
-    # What is imported stays, and looking through it again and again takes a tenth of the start.
+    # Garbage collection during imports frees nothing and costs a tenth of the startup time.
     gc.disable()
     from liftbridge.broker.config import load
     from liftbridge.cli.servers.server import run_server
@@ -141,21 +111,16 @@ def _run(arguments: list[str]) -> int:
 
 
 def _run_command(options: argparse.Namespace, command: str) -> int:
-    """Run a command. SIGTERM, and the end of its terminal, end it as Ctrl-C does."""
-    if command not in _OWN_SIGNALS:
+    """Run a command, treating SIGTERM and SIGHUP like Ctrl-C."""
+    if command not in _COMMANDS_WITH_SIGNAL_HANDLERS:
         termination.interrupt_on(signal.SIGTERM, signal.SIGHUP)
     run: Callable[[argparse.Namespace], int] = options.run
     try:
         status = run(options)
-    except KeyboardInterrupt:  # while it was starting
+    except KeyboardInterrupt:  # interrupted before the command installed its own handling
         status = 128 + signal.SIGINT
     received = termination.received()
     return 128 + received if received and status == 128 + signal.SIGINT else status
-
-
-def module_of(command: str) -> str:
-    """The name of the module that has a command."""
-    return f"liftbridge.cli.{_MODULES[command]}"
 
 
 def _parser(command: str) -> argparse.ArgumentParser:
@@ -167,19 +132,19 @@ def _parser(command: str) -> argparse.ArgumentParser:
 
 
 def _print_completion(shell: str) -> int:
-    script = _kept_completion(shell)
-    with _printing():
+    script = _cached_completion(shell)
+    with _reporting_write_errors():
         print(script, end="")
     return 0
 
 
-def _kept_completion(shell: str) -> str:
-    """Return the script for a shell: the one that was kept beside the compiled modules, or a new one.
+def _cached_completion(shell: str) -> str:
+    """Return a shell's completion script, from a cache in `__pycache__` if that is up to date.
 
-    Shells ask for it at every start, and making it needs the parsers of all commands. The first line of the
-    file describes the sources that it was made of, so a changed command makes it anew.
+    Shells request the script at every start, and generating it imports the parsers of all commands. The first
+    line of the cache file is a fingerprint of the sources, so changing a command invalidates it.
     """
-    stamp = _stamp()
+    stamp = _source_fingerprint()
     file = os.path.join(_FOLDER, "__pycache__", f"completion.{shell}")  # noqa: PTH118
     try:
         with open(file, encoding="utf-8") as kept:  # noqa: PTH123
@@ -189,12 +154,12 @@ def _kept_completion(shell: str) -> str:
         pass
     script = _completion(shell)
     if not sys.dont_write_bytecode:
-        _keep(file, stamp + script)
+        _write_cache(file, stamp + script)
     return script
 
 
-def _stamp() -> str:
-    """What the sources look like, in a line."""
+def _source_fingerprint() -> str:
+    """Return a comment line with the name, size and modification time of every source of the script."""
     found = []
     settings = os.path.join(_FOLDER, os.pardir, "protocol")  # noqa: PTH118
     for folder in (settings, *sorted(path for path, _, _ in os.walk(_FOLDER) if "__pycache__" not in path)):
@@ -203,24 +168,24 @@ def _stamp() -> str:
     return f"# {[(name, status.st_size, status.st_mtime_ns) for name, status in found]}\n"
 
 
-def _keep(file: str, text: str) -> None:
-    """Replace the file in one step, as several shells may start at the same time."""
+def _write_cache(file: str, text: str) -> None:
+    """Replace the cache file atomically, since several shells may start at the same time."""
     new = f"{file}.{os.getpid()}"
     try:
         with open(new, "w", encoding="utf-8") as kept:  # noqa: PTH123
             kept.write(text)
         os.replace(new, file)  # noqa: PTH105
     except OSError:
-        pass  # it is not ours to write: nothing is lost but time
+        pass  # the installation may be read-only, and the cache is optional
 
 
 def _completion(shell: str) -> str:
-    """Make the completion script of a shell, out of the parsers of all commands."""
+    """Generate a shell's completion script from the parsers of all commands."""
     from liftbridge.cli.shell.completion import script
-    from liftbridge.cli.shell.completion_scripts import Flag
+    from liftbridge.cli.shell.completion_scripts import FlagSpec
 
-    parsers = {name: (_parser(name), text) for name, text in COMMANDS.items()}
-    flags = [Flag(forms, text, "any" if takes else "") for forms, text, takes in spellings()]
+    parsers = {name: (_parser(name), text) for name, (_, text) in COMMANDS.items()}
+    flags = [FlagSpec(forms, text, "any" if takes else "") for forms, text, takes in spellings()]
     return script(shell, parsers, flags, SHORT_COMMANDS)
 
 

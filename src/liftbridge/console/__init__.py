@@ -1,20 +1,20 @@
-"""The console: a page in the browser that shows a cluster and changes it, for `liftbridge console`.
+"""The web console that `liftbridge console` serves, for inspecting and changing a cluster.
 
-It is a process of its own and an ordinary client of the cluster, so it also works with servers that do not
-know of it. One task looks at the cluster every few seconds (`watch`), and all browsers get what it has seen.
+The console is a separate process and an ordinary client of the cluster, so it needs no support from the
+servers. One task polls the cluster every few seconds, and all browsers share the result.
 
 | module | contents |
 |---|---|
 | `serving` | the process: its socket, its certificate and the HTTP server |
-| `app` | the HTTP requests, and which module answers them |
-| `guard`, `login` | who may ask: host names, other sites, passwords |
-| `watch`, `snapshot`, `history` | looks at the cluster, and what is kept of them |
-| `findings` | what is wrong, since when, and what to do |
-| `overview`, `streams`, `messages`, `groups`, `events` | the pages, as JSON |
-| `tail` | new messages as they come |
-| `actions` | changes, each with its command line |
-| `static` | the page itself; `static/vendor` has the libraries of others |
+| `app`, `responses` | the HTTP routes, request parameters and error responses |
+| `guard`, `login` | access control: host names, cross-site requests, passwords |
+| `poller`, `snapshot`, `history`, `changes` | polling the cluster, and the data kept from the polls |
+| `findings` | the cluster's problems, with advice |
+| `overview`, `streams`, `messages`, `groups`, `queues`, `events` | the JSON for each page |
+| `tail`, `export` | live messages, and downloads of messages |
+| `actions` | the changes that users can make, each with its equivalent command line |
+| `static` | the browser application; `static/vendor` has third-party libraries |
 
-Invariants: the text of users is data. It leaves as JSON, and the page puts it into text nodes only. Nothing
-changes without `--allow-changes`, whatever a browser sends.
+Invariants: user-supplied text is always data. It is sent as JSON, and the page inserts it only as text nodes.
+Without `--allow-changes`, no request can change anything.
 """

@@ -1,7 +1,7 @@
-"""The HTTP requests of the console, and which module answers them.
+"""The console's HTTP routes and their handlers.
 
-The page asks for JSON below `/api/`. It names streams in parameters and never in paths, because a name may be
-`..`. Everything else is a file of `static`.
+The page requests JSON below `/api/`, and every other path is a file in `static`. Stream names are passed as
+query parameters and never in paths, because a name may be `..`.
 """
 
 from __future__ import annotations
@@ -25,74 +25,82 @@ from starlette.staticfiles import StaticFiles
 
 import liftbridge
 from liftbridge import client as lc
-from liftbridge.cli.common.values import start_position
+from liftbridge.admin.values import start_position
 from liftbridge.client import StartPosition, Timestamp
 from liftbridge.client.values import nanoseconds_of
 from liftbridge.console import login as logins
-from liftbridge.console.actions import ACTIONS, Action
-from liftbridge.console.answers import RefusedError, answer, document_of, refuse, text_of, whole_of
-from liftbridge.console.arguments import Arguments
+from liftbridge.console.actions import ACTIONS, ConsoleAction
+from liftbridge.console.arguments import ActionArguments
 from liftbridge.console.descriptors import decoded, types_in
-from liftbridge.console.events import page
-from liftbridge.console.export import MAX_MESSAGES, Export
+from liftbridge.console.events import events_document
+from liftbridge.console.export import MAX_MESSAGES, ExportResponse
 from liftbridge.console.export_formats import FORMATS
-from liftbridge.console.groups import Groups
-from liftbridge.console.guard import Guard, secrets_of
-from liftbridge.console.messages import MAX_PARTITIONS, Wanted, browse, one
+from liftbridge.console.groups import GroupCache
+from liftbridge.console.guard import AccessGuard, cookie_values
+from liftbridge.console.message_model import MessageFilter, message_document, parse_position
+from liftbridge.console.messages import MAX_PARTITIONS, MessageQuery, browse, read_message
 from liftbridge.console.overview import health_document, overview_document, servers_of
-from liftbridge.console.queues import MOST_DEAD_JOBS, Queues, dead_jobs_document
-from liftbridge.console.readers import readers_document
-from liftbridge.console.shown import Filter, message_document, place_of
+from liftbridge.console.poller import ClusterPoller
+from liftbridge.console.queues import MAX_DEAD_JOBS, QueueCache, dead_jobs_document
+from liftbridge.console.responses import (
+    ApiError,
+    error_response,
+    int_param,
+    json_body,
+    json_response,
+    text_param,
+)
 from liftbridge.console.streams import (
-    Oldest,
+    OldestMessageTimes,
     form_documents,
     list_document,
     partition_documents,
+    readers_document,
     row_document,
     settings_documents,
 )
-from liftbridge.console.tail import Feed, LiveViews, Tail
-from liftbridge.console.watch import Watch
+from liftbridge.console.tail import LiveFeed, LiveViews, TailResponse
 from liftbridge.util.printable import printable
 from liftbridge.util.quantities import INT64_MAX
 
 STATIC = Path(__file__).with_name("static")
-MOST_ROWS = 200
-_LOGGED = 300  # characters of a command line
+MAX_ROWS = 200
+_MAX_LOGGED_CHARACTERS = 300  # of a command line
 
 _logger = logging.getLogger("liftbridge.console")
 
 
 @dataclass(frozen=True)
-class Settings:
-    """How the console was started.
+class ConsoleSettings:
+    """The settings of the console's web application.
 
     Attributes:
-        allow_changes: whether it may change anything.
-        connection: the flags that name the cluster, for the command lines that it shows.
-        host_names: by which browsers reach it, beside `localhost` and IP addresses.
-        login: checks names and passwords; None for none.
-        user_header: the header in which a reverse proxy names the user; empty for none.
-        secure: browsers reach it over HTTPS.
+        connection: the flags that select the cluster, appended to the displayed command lines.
+        host_names: accepted host names, in addition to `localhost` and IP addresses.
+        login: the password authenticator, or None if there is no password login.
+        user_header: the header in which a reverse proxy passes the user name, or empty.
+        secure: whether the console itself serves HTTPS.
     """
 
     allow_changes: bool = False
     connection: tuple[str, ...] = ()
     host_names: Sequence[str] = ()
-    login: logins.Login | None = None
+    login: logins.Authenticator | None = None
     user_header: str = ""
     secure: bool = False
 
 
 def make_app(
-    watch: Watch, settings: Settings, renew: Callable[[], Coroutine[Any, Any, None]] | None = None
-) -> Guard:
-    """Make the ASGI application. While it runs, it looks at the cluster, and `renew` at its certificate."""
+    poller: ClusterPoller,
+    settings: ConsoleSettings,
+    renew: Callable[[], Coroutine[Any, Any, None]] | None = None,
+) -> AccessGuard:
+    """Create the ASGI application. Its lifespan runs the poller and the certificate reloader `renew`."""
 
     @asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[None]:
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(watch.run)
+            tasks.start_soon(poller.run)
             tasks.start_soon(queues.run)
             if renew is not None:
                 tasks.start_soon(renew)
@@ -100,30 +108,31 @@ def make_app(
                 yield
             tasks.cancel_scope.cancel()
 
-    live, queues = LiveViews(), Queues(watch)
-    pages = Pages(watch, settings, live, queues)
+    live, queues = LiveViews(), QueueCache(poller)
+    pages = ApiHandlers(poller, settings, live, queues)
     inner = Starlette(
         routes=[*pages.routes(), Mount("/", StaticFiles(directory=STATIC, html=True))],
         lifespan=lifespan,
-        exception_handlers={RefusedError: refuse, lc.LiftbridgeError: refuse},
+        exception_handlers={ApiError: error_response, lc.LiftbridgeError: error_response},
     )
     files = frozenset(f"/{each.relative_to(STATIC).as_posix()}" for each in STATIC.rglob("*")) | {"/"}
-    return Guard(inner, settings.host_names, settings.login, settings.user_header, files)
+    return AccessGuard(inner, settings.host_names, settings.login, settings.user_header, files)
 
 
-class Pages:
-    """The answers to all requests for data."""
+class ApiHandlers:
+    """The handlers of all `/api/` requests."""
 
-    def __init__(self, watch: Watch, settings: Settings, live: LiveViews, queues: Queues) -> None:
-        self._watch = watch
+    def __init__(
+        self, poller: ClusterPoller, settings: ConsoleSettings, live: LiveViews, queues: QueueCache
+    ) -> None:
+        self._poller = poller
         self._live = live
         self._settings = settings
-        self._groups = Groups(watch)
+        self._groups = GroupCache(poller)
         self._queues = queues
-        self._oldest = Oldest(watch)
+        self._oldest = OldestMessageTimes(poller)
 
     def routes(self) -> list[BaseRoute]:
-        """The paths, and the methods below that answer them."""
         return [
             Route("/api/session", self.session),
             Route("/api/login", self.login, methods=["POST"]),
@@ -150,25 +159,25 @@ class Pages:
             Route("/api/do/{action}", self.do, methods=["POST"]),
         ]
 
-    # -- who asks --------------------------------------------------------------------------------------
+    # -- sessions --------------------------------------------------------------------------------------
 
     async def session(self, request: Request) -> Response:
-        """Who is logged in, what the console may do, and which settings it asks for."""
+        """Return the logged-in user, whether changes are allowed, and the fields of the settings form."""
         user: str | None = request.scope["user"]
         known: dict[str, Any] = {"login": self._settings.login is not None, "user": user}
         if user is not None:
             known |= {
                 "version": liftbridge.__version__,
                 "changes": self._settings.allow_changes,
-                "servers": list(self._watch.target.servers),
+                "servers": list(self._poller.target.servers),
                 "settings": form_documents(),
             }
-        return answer(known)
+        return json_response(known)
 
     async def login(self, request: Request) -> Response:
         if self._settings.login is None:
-            raise RefusedError(404, "this console has no login")
-        document = await document_of(request)
+            raise ApiError(404, "this console has no login")
+        document = await json_body(request)
         name, password = str(document.get("name", "")), str(document.get("password", ""))
         secret = await self._settings.login.login(name, password)
         return self._with_cookie(request, self._settings.login, secret)
@@ -176,236 +185,251 @@ class Pages:
     async def logout(self, request: Request) -> Response:
         login = self._settings.login
         if login is None:
-            return answer({})
-        for secret in secrets_of(request.headers.getlist("cookie"), login.cookie):
+            return json_response({})
+        for secret in cookie_values(request.headers.getlist("cookie"), login.cookie):
             login.logout(secret)
         return self._with_cookie(request, login, "")
 
-    def _with_cookie(self, request: Request, login: logins.Login, secret: str) -> Response:
-        response = answer({})
-        # A proxy may end TLS. The browser knows what it has opened.
+    def _with_cookie(self, request: Request, login: logins.Authenticator, secret: str) -> Response:
+        response = json_response({})
+        # A proxy may terminate TLS, so also check the scheme that the browser used.
         secure = self._settings.secure or request.headers.get("origin", "").startswith("https://")
         response.headers["set-cookie"] = logins.cookie(login.cookie, secret, secure=secure)
         return response
 
-    # -- what is there ---------------------------------------------------------------------------------
+    # -- cluster state ---------------------------------------------------------------------------------
 
     async def health(self, request: Request) -> Response:
-        """Whether all is well, for the mark on every page."""
-        await self._watch.latest(partial=True)
-        return answer(health_document(self._watch, self._settings.connection))
+        """Return the cluster's health, for the indicator on every page."""
+        await self._poller.latest(partial=True)
+        return json_response(health_document(self._poller, self._settings.connection))
 
     async def overview(self, request: Request) -> Response:
-        snapshot = await self._watch.latest(partial=True)
+        snapshot = await self._poller.latest(partial=True)
         notes = await self._queues.notes()
-        return answer(overview_document(self._watch, snapshot, self._settings.connection, notes))
+        return json_response(overview_document(self._poller, snapshot, self._settings.connection, notes))
 
     async def streams(self, request: Request) -> Response:
-        snapshot = await self._watch.latest()
+        snapshot = await self._poller.latest()
         found = list_document(
             snapshot,
-            search=text_of(request, "search", ""),
-            order=text_of(request, "order", "name"),
-            down=whole_of(request, "down", 0, most=1) == 1,
-            internal=whole_of(request, "internal", 0, most=1) == 1,
-            **_rows(request),
+            search=text_param(request, "search", ""),
+            order=text_param(request, "order", "name"),
+            down=int_param(request, "down", 0, maximum=1) == 1,
+            internal=int_param(request, "internal", 0, maximum=1) == 1,
+            **_page_range(request),
         )
         await self._oldest.add(snapshot, found["rows"])
-        return answer(found)
+        return json_response(found)
 
     async def stream(self, request: Request) -> Response:
-        """One stream with some of its partitions."""
-        snapshot = await self._watch.latest()
-        name = text_of(request, "name")
+        """Return one stream with a page of its partitions."""
+        snapshot = await self._poller.latest()
+        name = text_param(request, "name")
         if name not in snapshot.streams:
-            await self._watch.refresh()  # it may be younger than the last look
-            snapshot = await self._watch.latest()
+            await self._poller.refresh()  # the stream may have been created since the last poll
+            snapshot = await self._poller.latest()
         row = snapshot.streams.get(name)
         if row is None:
-            raise RefusedError(404, f"there is no stream {name!r}", "It may have been deleted.")
+            raise ApiError(404, f"there is no stream {name!r}", "It may have been deleted.")
         shown = row_document(row) | {"created": row.created / 1e6}
         await self._oldest.add(snapshot, [shown])
-        return answer(
+        return json_response(
             {
                 "stream": shown,
                 "settings": settings_documents(row.settings),
                 "partitions": partition_documents(
                     snapshot,
                     name,
-                    troubled=whole_of(request, "troubled", 0, most=1) == 1,
-                    **_rows(request),
+                    troubled=int_param(request, "troubled", 0, maximum=1) == 1,
+                    **_page_range(request),
                 ),
-                "traffic": self._watch.streams.document(name),
+                "traffic": self._poller.streams.document(name),
                 "servers": [server["id"] for server in servers_of(snapshot)],
             }
         )
 
     async def readers(self, request: Request) -> Response:
-        return answer(await readers_document(self._watch.client, text_of(request, "name"), **_rows(request)))
+        return json_response(
+            await readers_document(self._poller.client, text_param(request, "name"), **_page_range(request))
+        )
 
     # -- messages --------------------------------------------------------------------------------------
 
     async def messages(self, request: Request) -> Response:
-        return answer(await browse(self._watch.client, await self._search_of(request, 50, MOST_ROWS)))
+        return json_response(await browse(self._poller.client, await self._search_of(request, 50, MAX_ROWS)))
 
     async def export(self, request: Request) -> Response:
-        """All that a search finds, as the pieces of a file."""
-        name = text_of(request, "format")
+        """Stream all messages that match a search, as chunks of a downloadable file."""
+        name = text_param(request, "format")
         if name not in FORMATS:
-            raise RefusedError(400, f"there is no format {name[:40]!r}; there are {', '.join(FORMATS)}")
+            raise ApiError(400, f"there is no format {name[:40]!r}; there are {', '.join(FORMATS)}")
         wanted = await self._search_of(request, MAX_MESSAGES, MAX_MESSAGES)
         wanted.check_partitions()
         return cast(
-            "Response", Export(self._watch.client, wanted, FORMATS[name](), request.scope["still_allowed"])
+            "Response",
+            ExportResponse(self._poller.client, wanted, FORMATS[name](), request.scope["still_allowed"]),
         )
 
-    async def _search_of(self, request: Request, count: int, most: int) -> Wanted:
+    async def _search_of(self, request: Request, count: int, maximum: int) -> MessageQuery:
         stream, partitions = await self._partitions_of(request)
-        behind, start = text_of(request, "behind", ""), text_of(request, "start", "latest")
-        return Wanted(
+        after, start = text_param(request, "behind", ""), text_param(request, "start", "latest")
+        return MessageQuery(
             stream,
             partitions,
-            backward=whole_of(request, "back", 0, most=1) == 1,
+            backward=int_param(request, "back", 0, maximum=1) == 1,
             start=_start_of(start),
-            behind=place_of(behind) if behind else None,
-            count=whole_of(request, "count", count, 1, most),
+            after=parse_position(after) if after else None,
+            count=int_param(request, "count", count, 1, maximum),
             filter=_filter_of(request),
         )
 
     async def _partitions_of(self, request: Request) -> tuple[str, list[int]]:
-        """The stream and the partitions that a request names; all of them without `partition`."""
-        name = text_of(request, "stream")
-        known = (await self._watch.client.stream(name)).partitions
-        if not text_of(request, "partition", ""):
+        """Return the requested stream and partition, or all its partitions if none is given."""
+        name = text_param(request, "stream")
+        known = (await self._poller.client.stream(name)).partitions
+        if not text_param(request, "partition", ""):
             return name, sorted(known)
-        number = whole_of(request, "partition")
+        number = int_param(request, "partition")
         if number not in known:
-            raise RefusedError(404, f"stream {name!r} has no partition {number}")
+            raise ApiError(404, f"stream {name!r} has no partition {number}")
         return name, [number]
 
     async def message(self, request: Request) -> Response:
-        """One whole message, or the next one if it is gone."""
-        stream, partition = text_of(request, "stream"), whole_of(request, "partition")
-        found = await one(self._watch.client, stream, partition, whole_of(request, "offset"))
-        return answer(message_document(found))
+        """Return one complete message, or the next one if it no longer exists."""
+        stream, partition = text_param(request, "stream"), int_param(request, "partition")
+        found = await read_message(self._poller.client, stream, partition, int_param(request, "offset"))
+        return json_response(message_document(found))
 
     async def tail(self, request: Request) -> Response:
-        """New messages as they come, in an answer that has no end."""
+        """Stream new messages in a response that never ends."""
         feed = await self._feed_of(request)
-        return cast("Response", Tail(feed, request.scope["still_allowed"]))
+        return cast("Response", TailResponse(feed, request.scope["still_allowed"]))
 
     async def news(self, request: Request) -> Response:
-        """The messages since the page has asked before. It makes up the name of its live view."""
-        name = (request.scope["user"], text_of(request, "view"), request.url.query)
-        return answer(await self._live.news(name, lambda: self._feed_of(request)))
+        """Return the messages since a live view's previous poll. The page chooses the view's id."""
+        name = (request.scope["user"], text_param(request, "view"), request.url.query)
+        return json_response(await self._live.news(name, lambda: self._feed_of(request)))
 
-    async def _feed_of(self, request: Request) -> Feed:
+    async def _feed_of(self, request: Request) -> LiveFeed:
         stream, partitions = await self._partitions_of(request)
         if len(partitions) > MAX_PARTITIONS:
-            text = f"{len(partitions):,} partitions are too many to follow; {MAX_PARTITIONS} are the most"
-            raise RefusedError(400, text, "Choose one partition.")
-        return Feed(self._watch.client, stream, partitions, _filter_of(request))
+            text = f"{len(partitions):,} partitions are too many to follow; the limit is {MAX_PARTITIONS}"
+            raise ApiError(400, text, "Choose one partition.")
+        return LiveFeed(self._poller.client, stream, partitions, _filter_of(request))
 
     async def types(self, request: Request) -> Response:
-        """The messages in Protobuf descriptors."""
-        document = await document_of(request)
-        return answer({"types": await anyio.to_thread.run_sync(types_in, _base64(document, "descriptors"))})
+        """Return the message types in a Protobuf descriptor set."""
+        document = await json_body(request)
+        return json_response(
+            {"types": await anyio.to_thread.run_sync(types_in, _base64(document, "descriptors"))}
+        )
 
     async def decode(self, request: Request) -> Response:
-        """A value as JSON, decoded with Protobuf descriptors."""
-        document = await document_of(request)
+        """Decode a value to JSON with a Protobuf descriptor set."""
+        document = await json_body(request)
         descriptors, value = _base64(document, "descriptors"), _base64(document, "value")
         name = str(document.get("type", ""))
-        return answer({"value": await anyio.to_thread.run_sync(decoded, descriptors, name, value)})
+        return json_response({"value": await anyio.to_thread.run_sync(decoded, descriptors, name, value)})
 
     # -- groups and events -----------------------------------------------------------------------------
 
     async def groups(self, request: Request) -> Response:
-        return answer(await self._groups.list_document(text_of(request, "search", ""), **_rows(request)))
+        return json_response(
+            await self._groups.list_document(text_param(request, "search", ""), **_page_range(request))
+        )
 
     async def group(self, request: Request) -> Response:
-        return answer(await self._groups.document(text_of(request, "id"), **_rows(request)))
+        return json_response(await self._groups.document(text_param(request, "id"), **_page_range(request)))
 
     async def queues(self, request: Request) -> Response:
-        return answer(await self._queues.list_document(text_of(request, "search", ""), **_rows(request)))
+        return json_response(
+            await self._queues.list_document(text_param(request, "search", ""), **_page_range(request))
+        )
 
     async def queue(self, request: Request) -> Response:
-        stream, group = text_of(request, "stream"), text_of(request, "group")
-        return answer(await self._queues.document(stream, group, **_rows(request)))
+        stream, group = text_param(request, "stream"), text_param(request, "group")
+        return json_response(await self._queues.document(stream, group, **_page_range(request)))
 
     async def dead_jobs(self, request: Request) -> Response:
-        stream, group = text_of(request, "stream"), text_of(request, "group")
-        count = whole_of(request, "count", 50, 1, MOST_DEAD_JOBS)
-        return answer(await dead_jobs_document(self._watch.client, stream, group, count))
+        stream, group = text_param(request, "stream"), text_param(request, "group")
+        count = int_param(request, "count", 50, 1, MAX_DEAD_JOBS)
+        return json_response(await dead_jobs_document(self._poller.client, stream, group, count))
 
     async def events(self, request: Request) -> Response:
-        before = text_of(request, "before", "")
-        return answer(
-            await page(
-                self._watch.client,
-                self._watch.changes.all,
-                kind=text_of(request, "kind", ""),
-                search=text_of(request, "search", ""),
-                before=whole_of(request, "before") if before else None,
-                count=whole_of(request, "count", 50, 1, MOST_ROWS),
+        before = text_param(request, "before", "")
+        return json_response(
+            await events_document(
+                self._poller.client,
+                self._poller.changes.all,
+                kind=text_param(request, "kind", ""),
+                search=text_param(request, "search", ""),
+                before=int_param(request, "before") if before else None,
+                count=int_param(request, "count", 50, 1, MAX_ROWS),
             )
         )
 
     # -- changes ---------------------------------------------------------------------------------------
 
     async def preview(self, request: Request) -> Response:
-        """The command line of a change, and what it would do if the cluster can tell."""
+        """Return an action's equivalent command line, and a preview of its effect if available."""
         action, given = await _action_of(request)
         found: dict[str, Any] = {"command": action.command(given).line(self._settings.connection)}
         if action.plan is not None:
-            found["plan"] = await action.plan(self._watch.client, given)
-        return answer(found)
+            found["plan"] = await action.plan(self._poller.client, given)
+        return json_response(found)
 
     async def do(self, request: Request) -> Response:
         if not self._settings.allow_changes:
             text = "this console may not change anything"
-            raise RefusedError(403, text, "Run the command line, or start the console with --allow-changes.")
+            raise ApiError(403, text, "Run the command line, or start the console with --allow-changes.")
         action, given = await _action_of(request)
         line = action.command(given).line()
         user = request.scope["user"] or "somebody on this machine"
-        _logger.info("%s: %s", printable(user), line if len(line) < _LOGGED else f"{line[:_LOGGED]} ...")
-        done = await action.run(self._watch.client, given)
-        self._groups.forget()
-        self._queues.forget()
-        if action.shows:
-            await self._watch.refresh()
-        return answer(done)
+        _logger.info(
+            "%s: %s",
+            printable(user),
+            line if len(line) < _MAX_LOGGED_CHARACTERS else f"{line[:_MAX_LOGGED_CHARACTERS]} ...",
+        )
+        done = await action.run(self._poller.client, given)
+        self._groups.invalidate()
+        self._queues.invalidate()
+        if action.refreshes:
+            await self._poller.refresh()
+        return json_response(done)
 
 
-async def _action_of(request: Request) -> tuple[Action, Arguments]:
+async def _action_of(request: Request) -> tuple[ConsoleAction, ActionArguments]:
     action = ACTIONS.get(request.path_params["action"])
     if action is None:
-        raise RefusedError(
-            404, "the console cannot do that", "Reload the page: it may be of another version."
+        raise ApiError(
+            404, "the console has no such action", "Reload the page: it may belong to another version."
         )
-    return action, Arguments(await document_of(request))
+    return action, ActionArguments(await json_body(request))
 
 
-def _rows(request: Request) -> dict[str, int]:
-    """Which rows of a list the page wants."""
-    return {"first": whole_of(request, "first", 0), "count": whole_of(request, "count", 50, 1, MOST_ROWS)}
+def _page_range(request: Request) -> dict[str, int]:
+    """Return the range of list rows that the page requests."""
+    return {"first": int_param(request, "first", 0), "count": int_param(request, "count", 50, 1, MAX_ROWS)}
 
 
-def _filter_of(request: Request) -> Filter:
-    text, key, subject, header = (text_of(request, name, "") for name in ("text", "key", "subject", "header"))
-    return Filter(text, key, subject, header, exact=whole_of(request, "exact", 0, most=1) == 1)
+def _filter_of(request: Request) -> MessageFilter:
+    text, key, subject, header = (
+        text_param(request, name, "") for name in ("text", "key", "subject", "header")
+    )
+    return MessageFilter(text, key, subject, header, exact=int_param(request, "exact", 0, maximum=1) == 1)
 
 
 def _start_of(text: str) -> StartPosition:
     try:
         found = start_position(text)
     except ValueError as error:
-        raise RefusedError(400, str(error)) from None
+        raise ApiError(400, str(error)) from None
     if not isinstance(found, datetime):
         return found
     time = nanoseconds_of(found)
     if not 0 <= time <= INT64_MAX:
-        raise RefusedError(400, f"{text[:60]!r} is no time at which a message was stored")
+        raise ApiError(400, f"{text[:60]!r} is outside the range of message timestamps")
     return Timestamp(time)
 
 
@@ -413,4 +437,4 @@ def _base64(document: dict[str, Any], name: str) -> bytes:
     try:
         return base64.b64decode(document.get(name, ""), validate=True)
     except (TypeError, ValueError):
-        raise RefusedError(400, f"{name} is not base64") from None
+        raise ApiError(400, f"{name} is not base64") from None

@@ -1,101 +1,103 @@
-"""The arguments of a change, checked: a JSON object that a browser has sent, which may be anything."""
+"""Validates the arguments of a console action, which arrive as untrusted JSON."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from liftbridge.cli.common.values import duration, size, start_position
+from liftbridge.admin.values import duration, size, start_position
 from liftbridge.client import StartPosition
-from liftbridge.console.answers import RefusedError, whole
+from liftbridge.console.responses import ApiError, parse_int
 from liftbridge.protocol.stream_settings import SETTINGS, Setting
 
 _T = TypeVar("_T")
 
-OFFERED = {name: setting for name, setting in SETTINGS.items() if setting.help}
-"""The settings of a stream that can be given."""
+OFFERED_SETTINGS = {name: setting for name, setting in SETTINGS.items() if setting.help}
+"""The stream settings that users can set in the console."""
 
 
-class Arguments:
-    """Named values. Every method raises RefusedError with the name of what is wrong."""
+class ActionArguments:
+    """Typed access to an action's JSON arguments. Each method raises ApiError for an invalid one."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = values
 
     def text(self, name: str, default: str | None = None) -> str:
-        """A text; without a default it must be given."""
+        """Return a string argument, which is required unless it has a default."""
         value = self._values.get(name)
         if value is None or value == "":
             if default is None:
-                raise RefusedError(400, f"{_words(name)} is missing")
+                raise ApiError(400, f"{_label(name)} is missing")
             return default
         if not isinstance(value, str):
-            raise RefusedError(400, f"{_words(name)} is not a text")
+            raise ApiError(400, f"{_label(name)} is not a string")
         try:
             value.encode()
         except UnicodeEncodeError:
-            raise RefusedError(400, f"{_words(name)} is not valid Unicode") from None
+            raise ApiError(400, f"{_label(name)} is not valid Unicode") from None
         return value
 
-    def whole(self, name: str, default: int | None = None, least: int = 0, most: int = 2**31 - 1) -> int:
-        """A whole number, which may be written as text."""
+    def integer(
+        self, name: str, default: int | None = None, minimum: int = 0, maximum: int = 2**31 - 1
+    ) -> int:
+        """Return an integer argument, which may also be given as a string."""
         value = self._values.get(name)
         if value is None or value == "":
             if default is None:
-                raise RefusedError(400, f"{_words(name)} is missing")
+                raise ApiError(400, f"{_label(name)} is missing")
             return default
-        return whole(_words(name), str(value), least, most)
+        return parse_int(_label(name), str(value), minimum, maximum)
 
-    def wholes(self, name: str) -> tuple[int, ...]:
-        """Whole numbers; none if they are missing."""
+    def integers(self, name: str) -> tuple[int, ...]:
+        """Return a list of integers, which is empty if the argument is missing."""
         values = self._values.get(name) or []
         if not isinstance(values, list):
-            raise RefusedError(400, f"{_words(name)} is not a list")
-        return tuple(whole(_words(name), str(value), 0, 2**31 - 1) for value in values)
+            raise ApiError(400, f"{_label(name)} is not a list")
+        return tuple(parse_int(_label(name), str(value), 0, 2**31 - 1) for value in values)
 
     def switch(self, name: str) -> bool:
-        """Yes or no; no if it is missing."""
+        """Return a boolean argument, which is false if it is missing."""
         value = self._values.get(name, False)
         if not isinstance(value, bool):
-            raise RefusedError(400, f"{_words(name)} is neither true nor false")
+            raise ApiError(400, f"{_label(name)} is neither true nor false")
         return value
 
     def texts(self, name: str) -> dict[str, str]:
-        """Texts by name; none if they are missing."""
+        """Return a mapping of names to strings, which is empty if the argument is missing."""
         values = self._values.get(name) or {}
         if not isinstance(values, dict) or not all(isinstance(value, str) for value in values.values()):
-            raise RefusedError(400, f"{_words(name)} are not texts by name")
+            raise ApiError(400, f"{_label(name)} is not an object of strings")
         return dict(values)
 
     def position(self, name: str) -> StartPosition:
-        """`earliest`, `latest`, an offset or a time, as in a command line."""
-        return _parsed(_words(name), start_position, self.text(name))
+        """Return a stream position, written as on the command line."""
+        return _parsed(_label(name), start_position, self.text(name))
 
 
 def setting(name: str, text: str) -> object:
-    """The value of a setting from its text. Raises RefusedError."""
-    about, words = OFFERED.get(name), _words(name)
+    """Parse the value of a stream setting. Raises ApiError."""
+    about, words = OFFERED_SETTINGS.get(name), _label(name)
     if about is None:
-        raise RefusedError(400, f"streams have no setting {name[:60]!r}")
+        raise ApiError(400, f"streams have no setting {name[:60]!r}")
     if about.kind == "duration":
         return _parsed(words, duration, text)
     if about.kind == "size":
         return _parsed(words, size, text)
     if about.kind == "number":
-        return whole(words, text, 0, about.maximum)
+        return parse_int(words, text, 0, about.maximum)
     choices = choices_of(about)
     if text not in choices:
-        raise RefusedError(400, f"{words} is {text[:60]!r}; choose {' or '.join(choices)}")
+        raise ApiError(400, f"{words} is {text[:60]!r}; choose {' or '.join(choices)}")
     return text == "yes" if about.kind == "switch" else text
 
 
 def choices_of(about: Setting) -> Mapping[str, str]:
-    """The texts that a setting can have, each with its meaning; none if it has other values."""
+    """Return a setting's allowed values with their descriptions; empty if it is not a choice."""
     return {"yes": "yes", "no": "no"} if about.kind == "switch" else about.words
 
 
 def setting_flag(name: str, text: str) -> tuple[str, str | None]:
-    """The flag of `liftbridge stream create` for a setting."""
+    """Return the `liftbridge stream create` flag and value for a setting."""
     flag = name.replace("_", "-")
     if SETTINGS[name].kind == "switch":
         return (f"--{flag}" if text == "yes" else f"--no-{flag}"), None
@@ -106,8 +108,8 @@ def _parsed(words: str, parse: Callable[[str], _T], text: str) -> _T:
     try:
         return parse(text)
     except (ValueError, OverflowError) as error:
-        raise RefusedError(400, f"{words}: {error}") from None
+        raise ApiError(400, f"{words}: {error}") from None
 
 
-def _words(name: str) -> str:
+def _label(name: str) -> str:
     return name.replace("_", " ")

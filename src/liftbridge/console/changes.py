@@ -1,7 +1,7 @@
-"""What has changed between two looks at the cluster: servers that come and go, leaders that move.
+"""Detects changes between two polls of the cluster, such as lost servers and new leaders.
 
-The activity stream has what clients have asked for. It lacks what happens by itself, so the console notes
-that here, for as long as it runs. The times are those of the looks.
+The activity stream records only what clients requested, not what the cluster did by itself. The console
+therefore keeps these changes in memory while it runs. Each one has the time of the poll that detected it.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from liftbridge.client import BrokerState, BrokerStatus, ClusterStatus
-from liftbridge.console.findings import Finding, counted
-from liftbridge.console.snapshot import Snapshot
+from liftbridge.console.findings import HealthFinding, counted
+from liftbridge.console.snapshot import ClusterSnapshot
 
-REMEMBERED = 1000
+MAX_CHANGES = 1000
 
 _STATES = {
     BrokerState.FENCED: ("server-lost", "is away", "bad"),
@@ -26,8 +26,8 @@ _STATES = {
 
 
 @dataclass(frozen=True)
-class Change:
-    """Something that has happened."""
+class ClusterChange:
+    """A change in the cluster that the console has observed."""
 
     kind: str
     text: str
@@ -37,65 +37,67 @@ class Change:
     time: float = field(default_factory=time.time)
 
 
-class Changes:
-    """The last changes, the newest last."""
+class ChangeLog:
+    """The most recent observed changes, oldest first."""
 
     def __init__(self) -> None:
-        self.all: deque[Change] = deque(maxlen=REMEMBERED)
+        self.all: deque[ClusterChange] = deque(maxlen=MAX_CHANGES)
 
-    def add(self, change: Change) -> None:
+    def add(self, change: ClusterChange) -> None:
         self.all.append(change)
 
-    def compare(self, before: Snapshot, now: Snapshot) -> None:
-        """Note what has happened to servers and leaders."""
+    def compare(self, before: ClusterSnapshot, now: ClusterSnapshot) -> None:
+        """Record the changes of servers and leaders between two snapshots."""
         if before.status is not None and now.status is not None:
             self.all.extend(_of_servers(before.status, now.status))
         else:
             self.all.extend(_of_addresses(before, now))
         self.all.extend(_of_leaders(before, now))
 
-    def compare_findings(self, before: Sequence[Finding], now: Sequence[Finding]) -> None:
-        """Note problems that have begun or ended. Those of servers that come and go are noted already."""
+    def compare_findings(self, before: Sequence[HealthFinding], now: Sequence[HealthFinding]) -> None:
+        """Record problems that began or ended, except for lost servers, which `compare` already records."""
         old = {each.key: each for each in before if each.level != "note" and not each.key.startswith("away:")}
         new = {each.key: each for each in now if each.level != "note" and not each.key.startswith("away:")}
         for key in new.keys() - old.keys():
-            self.add(Change("problem-began", new[key].title, new[key].level, new[key].server))
+            self.add(ClusterChange("problem-began", new[key].title, new[key].level, new[key].server))
         for key in old.keys() - new.keys():
-            self.add(Change("problem-ended", f"Over: {old[key].title}", "good", old[key].server))
+            self.add(ClusterChange("problem-ended", f"Resolved: {old[key].title}", "good", old[key].server))
 
 
-def _of_servers(before: ClusterStatus, now: ClusterStatus) -> Iterator[Change]:
+def _of_servers(before: ClusterStatus, now: ClusterStatus) -> Iterator[ClusterChange]:
     old = {broker.id: broker for broker in before.brokers}
     new = {broker.id: broker for broker in now.brokers}
     for name in new.keys() - old.keys():
-        yield Change("server-joined", f"{name} has joined the cluster", "good", name)
+        yield ClusterChange("server-joined", f"{name} has joined the cluster", "good", name)
     for name in old.keys() - new.keys():
-        yield Change("server-removed", f"{name} was removed from the cluster", "note", name)
+        yield ClusterChange("server-removed", f"{name} was removed from the cluster", "note", name)
     for name in sorted(new.keys() & old.keys()):
         yield from _of_server(old[name], new[name])
     if now.controller and now.controller != before.controller:
-        yield Change("controller-changed", f"{now.controller} is the controller", "note", now.controller)
+        yield ClusterChange(
+            "controller-changed", f"{now.controller} is the controller", "note", now.controller
+        )
 
 
-def _of_server(before: BrokerStatus, now: BrokerStatus) -> Iterator[Change]:
+def _of_server(before: BrokerStatus, now: BrokerStatus) -> Iterator[ClusterChange]:
     if now.state is not before.state and now.state in _STATES:
         kind, text, level = _STATES[now.state]
-        yield Change(kind, f"{now.id} {text}", level, now.id)
+        yield ClusterChange(kind, f"{now.id} {text}", level, now.id)
     elif now.epoch != before.epoch:
-        yield Change("server-restarted", f"{now.id} was restarted", "note", now.id)
+        yield ClusterChange("server-restarted", f"{now.id} was restarted", "note", now.id)
 
 
-def _of_addresses(before: Snapshot, now: Snapshot) -> Iterator[Change]:
-    """What the API of the original server tells of its servers."""
+def _of_addresses(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChange]:
+    """Yield server changes from the metadata alone, which is all that the original Go server provides."""
     old, new = before.metadata.brokers.keys(), now.metadata.brokers.keys()
     for name in new - old:
-        yield Change("server-joined", f"{name} is there", "good", name)
+        yield ClusterChange("server-joined", f"{name} is there", "good", name)
     for name in old - new:
-        yield Change("server-lost", f"{name} is away", "bad", name)
+        yield ClusterChange("server-lost", f"{name} is away", "bad", name)
 
 
-def _of_leaders(before: Snapshot, now: Snapshot) -> Iterator[Change]:
-    """Leaders that have changed, with those of one server in one sentence."""
+def _of_leaders(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChange]:
+    """Yield leader changes, one for each pair of old and new leader."""
     moved: Counter[tuple[str, str]] = Counter()
     example: dict[tuple[str, str], tuple[str, int]] = {}
     for name, info in now.metadata.streams.items():
@@ -118,4 +120,4 @@ def _of_leaders(before: Snapshot, now: Snapshot) -> Iterator[Change]:
         else:
             text = f"{what} {'has' if count == 1 else 'have'} no leader any more"
         one = stream if count == 1 else ""
-        yield Change("leader-changed", text, "note" if leader else "bad", leader or old_leader, one)
+        yield ClusterChange("leader-changed", text, "note" if leader else "bad", leader or old_leader, one)

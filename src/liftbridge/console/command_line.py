@@ -1,6 +1,6 @@
-"""Command lines that do what the console does, ready to be pasted into a shell.
+"""Builds the shell command lines that are equivalent to the console's actions.
 
-The tests have the parsers of `liftbridge.cli` read them, so they are commands that exist.
+The tests parse them with the parsers of `liftbridge.cli`, which ensures that they are valid commands.
 """
 
 from __future__ import annotations
@@ -12,34 +12,29 @@ from dataclasses import dataclass
 from liftbridge.util.printable import printable
 
 Flags = tuple[tuple[str, str | None], ...]
-"""Flags with their values; None for a flag without one."""
+"""Pairs of a flag and its value, which is None for a switch."""
 
 
 def flag(name: str, value: object, default: object = "") -> Flags:
-    """A flag with a value, unless that is the default."""
+    """Return a flag with its value, or nothing if the value is the default."""
     return () if value == default else ((name, str(value)),)
 
 
 def switch(name: str, on: bool = True) -> Flags:
-    """A flag without a value, if it is `on`."""
+    """Return a flag without a value, or nothing if `on` is false."""
     return ((name, None),) if on else ()
 
 
 @dataclass(frozen=True)
-class Command:
-    """A command of `liftbridge`.
-
-    Attributes:
-        action: such as `stream delete`.
-        arguments: what stands behind it without a flag.
-    """
+class CommandLine:
+    """A `liftbridge` command line: an action such as `stream delete`, its positional arguments and flags."""
 
     action: str
     arguments: tuple[str, ...] = ()
     flags: Flags = ()
 
     def words(self, connection: Sequence[str] = ()) -> list[str]:
-        """The words after `liftbridge`. `connection` are the flags that name the cluster."""
+        """Return the words after `liftbridge`. `connection` has the flags that select the cluster."""
         flags = [word for name, value in self.flags for word in _flag(name, value)]
         rest = [*flags, *connection]
         if any(argument.startswith("-") for argument in self.arguments):
@@ -47,7 +42,7 @@ class Command:
         return [*self.action.split(), *self.arguments, *rest]
 
     def line(self, connection: Sequence[str] = ()) -> str:
-        """The command line, on one line whatever the arguments contain."""
+        """Return the quoted command, which is a single line whatever the arguments contain."""
         return " ".join(["liftbridge", *map(quoted, self.words(connection))])
 
 
@@ -58,7 +53,7 @@ def _flag(name: str, value: str | None) -> list[str]:
 
 
 def quoted(word: str) -> str:
-    """A word as a shell reads it back; `$'...'` where a character cannot be seen."""
+    """Quote a word for a shell, using `$'...'` if it contains unprintable characters."""
     if printable(word) == word:
         return shlex.quote(word)
     shown = (

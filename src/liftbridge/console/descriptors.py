@@ -1,4 +1,4 @@
-"""Decodes values with the Protobuf descriptors of a user: what `protoc --descriptor_set_out` writes.
+"""Decodes message values with a user's Protobuf descriptor set, from `protoc --descriptor_set_out`.
 
 The browser keeps the descriptors and sends them with each value, so the console stores nothing.
 """
@@ -23,40 +23,40 @@ from google.protobuf import (
 )
 from google.protobuf.message import DecodeError
 
-from liftbridge.console.answers import RefusedError
+from liftbridge.console.responses import ApiError
 
 MAX_DESCRIPTORS = 2 << 20
 
-_KNOWN = {
+_WELL_KNOWN_TYPES = {
     module.DESCRIPTOR.name: module.DESCRIPTOR.serialized_pb
     for module in (any_pb2, duration_pb2, empty_pb2, field_mask_pb2, struct_pb2, timestamp_pb2, wrappers_pb2)
 }
-"""Files that come with Protobuf, which a descriptor set may lack."""
-_HOW = "Write the file with `protoc --include_imports --descriptor_set_out=FILE`."
+"""Protobuf's standard files, which a descriptor set may omit."""
+_PROTOC_ADVICE = "Write the file with `protoc --include_imports --descriptor_set_out=FILE`."
 
 
 @lru_cache(maxsize=8)
 def _pool(data: bytes) -> tuple[descriptor_pool.DescriptorPool, tuple[str, ...]]:
-    """The types of a descriptor set, and the names of its messages. Raises RefusedError."""
+    """Load a descriptor set, and return its pool and its message type names. Raises ApiError."""
     if len(data) > MAX_DESCRIPTORS:
-        raise RefusedError(413, f"the descriptors are longer than {MAX_DESCRIPTORS >> 20} MiB")
+        raise ApiError(413, f"the descriptors are longer than {MAX_DESCRIPTORS >> 20} MiB")
     try:
         files = descriptor_pb2.FileDescriptorSet.FromString(data).file
     except DecodeError:
-        raise RefusedError(400, "the file has no Protobuf descriptors", _HOW) from None
+        raise ApiError(400, "the file has no Protobuf descriptors", _PROTOC_ADVICE) from None
     pool: Any = descriptor_pool.DescriptorPool()
     given = {each.name for each in files}
     try:
-        for name, known in _KNOWN.items():
+        for name, known in _WELL_KNOWN_TYPES.items():
             if name not in given:
                 pool.AddSerializedFile(known)
         for each in files:
             pool.AddSerializedFile(each.SerializeToString())
     except TypeError as error:
-        raise RefusedError(400, f"the descriptors cannot be used: {error}", _HOW) from None
+        raise ApiError(400, f"the descriptors cannot be used: {error}", _PROTOC_ADVICE) from None
     names = [name for each in files for name in _messages(each.package, each.message_type)]
     if not names:
-        raise RefusedError(400, "the descriptors have no messages", _HOW)
+        raise ApiError(400, "the descriptors have no messages", _PROTOC_ADVICE)
     return pool, tuple(sorted(names))
 
 
@@ -71,15 +71,15 @@ def _messages(package: str, found: Any) -> list[str]:
 
 
 def types_in(data: bytes) -> tuple[str, ...]:
-    """The names of the messages in a descriptor set. Raises RefusedError."""
+    """Return the message type names in a descriptor set. Raises ApiError."""
     return _pool(data)[1]
 
 
 def decoded(data: bytes, name: str, value: bytes) -> dict[str, Any]:
-    """A value as JSON, decoded as the message of that name. Raises RefusedError."""
+    """Decode `value` as the message type `name`, and return it as JSON. Raises ApiError."""
     pool, names = _pool(data)
     if name not in names:
-        raise RefusedError(400, f"the descriptors have no message {name[:200]!r}")
+        raise ApiError(400, f"the descriptors have no message {name[:200]!r}")
     kind = message_factory.GetMessageClass(pool.FindMessageTypeByName(name))
     try:
         message = kind.FromString(value)
@@ -87,5 +87,7 @@ def decoded(data: bytes, name: str, value: bytes) -> dict[str, Any]:
             message, preserving_proto_field_name=True, descriptor_pool=pool
         )
     except (DecodeError, json_format.Error, TypeError, ValueError) as error:
-        raise RefusedError(400, f"the value is no {name}: {error}", "Choose another message type.") from None
+        raise ApiError(
+            400, f"the value is not a valid {name}: {error}", "Choose another message type."
+        ) from None
     return found

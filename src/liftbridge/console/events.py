@@ -1,4 +1,4 @@
-"""What has happened: the activity stream, and what the console has seen itself (`changes`), by time."""
+"""The events page, which merges the activity stream with the changes that the console has observed."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from google.protobuf.message import DecodeError
 
 from liftbridge import client as lc
 from liftbridge.client import Message
-from liftbridge.console.changes import Change
-from liftbridge.console.findings import counted, subject
+from liftbridge.console.changes import ClusterChange
+from liftbridge.console.findings import counted, sentence_start
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, RESERVED_NAMES
 from liftbridge.proto import api_pb2
 from liftbridge.util.printable import printable
@@ -22,24 +22,27 @@ KINDS = {
     ),
     "groups": frozenset(("join-consumer-group", "leave-consumer-group")),
 }
-"""Groups of events that can be chosen. `servers` are those that the console has seen."""
-SECONDS = 4.0
-"""For a search; the page has what was found until then."""
+"""The event kinds in each filter category. The category `servers` selects the observed changes instead."""
+SEARCH_TIMEOUT = 4.0
+"""Seconds after which a search returns the events that it has found so far."""
 _OPS = {number: name.lower().replace("_", "-") for name, number in api_pb2.ActivityStreamOp.items()}
 
 
-async def page(
-    client: lc.Client, changes: Iterable[Change], *, kind: str, search: str, before: int | None, count: int
+async def events_document(
+    client: lc.Client,
+    changes: Iterable[ClusterChange],
+    *,
+    kind: str,
+    search: str,
+    before: int | None,
+    count: int,
 ) -> dict[str, object]:
-    """Some events, the newest first.
+    """Return a page of events, newest first.
 
     Args:
-        client: reads the activity stream.
-        changes: what the console has seen.
-        kind: one of `KINDS`, `servers`, or empty for all.
-        search: words that all have to be in the text. Only with `__` in it, streams of the server are found.
-        before: offset in the activity stream behind the page before; None for the newest events.
-        count: events of a page.
+        kind: a key of `KINDS`, `servers`, or empty for all events.
+        search: words that must all occur in an event. Internal streams match only if a word contains `__`.
+        before: the activity stream offset at which the previous page ended, or None for the first page.
     """
     words = search.lower().split()
     stored: list[dict[str, object]] = []
@@ -47,7 +50,7 @@ async def page(
     oldest: int | None = None
     if kind != "servers":
         try:
-            stored, oldest = await _stored(client, KINDS.get(kind), words, before, count)
+            stored, oldest = await _stored_events(client, KINDS.get(kind), words, before, count)
         except lc.NotFoundError:
             missing = "The server keeps no activity stream: set activity.stream.enabled in its configuration."
         except lc.PermissionDeniedError as error:
@@ -56,31 +59,33 @@ async def page(
     if kind in ("", "servers"):
         newest_time = float("inf") if before is None else await _time_at(client, before)
         oldest_time = float(str(stored[-1]["time"])) if stored and oldest is not None else 0.0
-        seen = (_seen(change) for change in changes if oldest_time <= change.time * 1000 < newest_time)
-        found += [each for each in seen if _has(each, words)]
+        seen = (
+            _change_document(change) for change in changes if oldest_time <= change.time * 1000 < newest_time
+        )
+        found += [each for each in seen if _matches(each, words)]
     found.sort(key=lambda each: each["time"], reverse=True)  # type: ignore[arg-type, return-value]
     return {"events": found, "before": oldest, "missing": missing or None}
 
 
 async def _time_at(client: lc.Client, offset: int) -> float:
-    """When the event at an offset was stored."""
+    """Return the time in milliseconds at which the event at `offset` was stored."""
     async with client.subscribe(ACTIVITY_STREAM, start=offset, reverse=True) as messages:
         async for message in messages:
             return message.timestamp / 1e6
     return 0.0
 
 
-async def _stored(
+async def _stored_events(
     client: lc.Client, ops: frozenset[str] | None, words: list[str], before: int | None, count: int
 ) -> tuple[list[dict[str, object]], int | None]:
-    """Events of the activity stream, and the offset where the next page begins; None at its end."""
+    """Read a page of the activity stream. Also return the next page's `before` offset, or None at the end."""
     found: list[dict[str, object]] = []
     seen: set[bytes] = set()  # an event may be stored twice
     if before is not None and before <= 0:
         return found, None
     start: lc.StartPosition = "latest" if before is None else before - 1
     reached = before
-    with anyio.move_on_after(SECONDS):
+    with anyio.move_on_after(SEARCH_TIMEOUT):
         async with client.subscribe(ACTIVITY_STREAM, start=start, reverse=True) as messages:
             async for message in messages:
                 reached = message.offset
@@ -88,7 +93,7 @@ async def _stored(
                 if event is None or message.value in seen or (ops is not None and event["kind"] not in ops):
                     continue
                 seen.add(message.value)
-                if _has(event, words):
+                if _matches(event, words):
                     found.append(event)
                     if len(found) == count:
                         return found, reached
@@ -96,14 +101,14 @@ async def _stored(
     return found, reached
 
 
-def _has(event: dict[str, object], words: Collection[str]) -> bool:
+def _matches(event: dict[str, object], words: Collection[str]) -> bool:
     if event["stream"] in RESERVED_NAMES and not any("__" in word for word in words):
         return False
     text = f"{event['text']}\n{event['kind']}".lower()
     return all(word in text for word in words)
 
 
-def _seen(change: Change) -> dict[str, object]:
+def _change_document(change: ClusterChange) -> dict[str, object]:
     return {
         "time": change.time * 1000,
         "kind": change.kind,
@@ -116,7 +121,7 @@ def _seen(change: Change) -> dict[str, object]:
 
 
 def event_of(message: Message) -> dict[str, object] | None:
-    """An event of the activity stream; None for a message that is none, as others may publish there."""
+    """Decode an event, or return None for a foreign message that was published on the activity subject."""
     try:
         event = api_pb2.ActivityStreamEvent.FromString(message.value)
     except DecodeError:
@@ -127,7 +132,7 @@ def event_of(message: Message) -> dict[str, object] | None:
     return {
         "time": message.timestamp / 1e6,
         "kind": kind,
-        "text": printable(_text(kind, detail)),  # a name may turn the words around it
+        "text": printable(_text(kind, detail)),  # a name may contain bidirectional controls
         "level": "note",
         "stream": getattr(detail, "stream", "") or None,
         "group": getattr(detail, "groupId", "") or None,
@@ -136,7 +141,7 @@ def event_of(message: Message) -> dict[str, object] | None:
 
 
 def _text(kind: str, detail: Any) -> str:
-    """An event in a sentence."""
+    """Describe an event in a sentence."""
     if detail is None:
         return kind
     match kind:
@@ -145,17 +150,17 @@ def _text(kind: str, detail: Any) -> str:
         case "delete-stream":
             return f"Stream {detail.stream} was deleted"
         case "pause-stream":
-            return f"{subject(detail.stream, detail.partitions, past=True)} paused"
+            return f"{sentence_start(detail.stream, detail.partitions, past=True)} paused"
         case "resume-stream":
-            return f"{subject(detail.stream, detail.partitions, past=True)} resumed"
+            return f"{sentence_start(detail.stream, detail.partitions, past=True)} resumed"
         case "set-stream-readonly":
             state = "read-only" if detail.readonly else "writable"
-            return f"{subject(detail.stream, detail.partitions, past=True)} made {state}"
+            return f"{sentence_start(detail.stream, detail.partitions, past=True)} made {state}"
         case "join-consumer-group":
             return f"{detail.consumerId} joined group {detail.groupId} to read {', '.join(detail.streams)}"
         case "leave-consumer-group":
             how = "was removed from" if detail.expired else "left"
-            why = ", as it was not heard of" if detail.expired else ""
+            why = " because its session expired" if detail.expired else ""
             return f"{detail.consumerId} {how} group {detail.groupId}{why}"
     values = (f"{field.name}={value}" for field, value in detail.ListFields())
     return f"{kind}: {', '.join(values)}"

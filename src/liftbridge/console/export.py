@@ -1,12 +1,13 @@
-"""Exports what a search finds: whole messages of some partitions, in the order of time.
+"""Exports the complete messages that match a search, merged by time.
 
-The answer has a line of JSON for each piece of the file, and the page puts the file together. So the page can
-show how far a search is, and it notices an answer that a proxy or a restart has cut off.
+The response has one JSON line for each chunk of the file, and the page assembles the file. This lets the page
+show progress, and detect a response that a proxy or a restart has truncated.
 
 Invariants:
-- The last line has `end`. It tells whether a limit was reached, and which partitions could not be read.
-- A line is sent at least every second while the browser takes them, so nothing in between times out.
-- An export ends with its request, and soon after its user has lost the right to see it.
+- The last line has the field `end`, which reports whether a limit was reached and which partitions could not
+  be read.
+- A line is sent at least every second while the browser keeps reading, so that no proxy times out.
+- An export stops when its request is cancelled, and soon after its user loses access.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ import anyio
 from starlette.types import Receive, Scope, Send
 
 from liftbridge import client as lc
-from liftbridge.cli.reading.time_order import Batches, in_time_order
-from liftbridge.console.answers import explained
-from liftbridge.console.export_formats import Format
-from liftbridge.console.messages import Wanted
-from liftbridge.console.shown import Place
-from liftbridge.console.tail import CHECK_SECONDS, send_lines
+from liftbridge.admin.reading.time_order import Batches, in_time_order
+from liftbridge.console.export_formats import ExportFormat
+from liftbridge.console.message_model import MessagePosition
+from liftbridge.console.messages import MessageQuery
+from liftbridge.console.responses import to_api_error
+from liftbridge.console.tail import ACCESS_CHECK_INTERVAL, send_lines
 
 MAX_MESSAGES = 100_000
 MAX_CHARACTERS = 100_000_000
-"""Of a file, which the browser has to keep. The last message may go beyond it."""
-_PIECE = 256_000  # characters in a line, beside its last message
+"""The size limit of a file, which the browser must hold in memory. The last message may exceed it."""
+_CHUNK_CHARACTERS = 256_000  # a line is sent once it has this many characters
 
 
-class Export:
-    """The response. `wanted.count` limits the number of messages."""
+class ExportResponse:
+    """The ASGI response that streams an export. `wanted.count` limits the number of messages."""
 
     def __init__(
-        self, client: lc.Client, wanted: Wanted, form: Format, still_allowed: Callable[[], bool]
+        self, client: lc.Client, wanted: MessageQuery, form: ExportFormat, still_allowed: Callable[[], bool]
     ) -> None:
         self._client = client
         self._wanted = wanted
@@ -49,13 +50,13 @@ class Export:
         self._sending = anyio.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send the lines until the file is complete, or the browser goes away."""
+        """Send lines until the file is complete or the browser disconnects."""
         await send_lines(receive, send, partial(self._write, send), partial(self._report, send))
 
     async def _report(self, send: Send) -> None:
         while self._still_allowed():
             await self._send(send)
-            await anyio.sleep(CHECK_SECONDS)
+            await anyio.sleep(ACCESS_CHECK_INTERVAL)
 
     async def _send(self, send: Send, **more: object) -> None:
         async with self._sending:
@@ -86,7 +87,7 @@ class Export:
         )
 
     async def _add_all(self, merged: Batches, send: Send) -> bool:
-        """Returns whether messages are left out because of a limit."""
+        """Add messages to the file, and return whether a limit cut the export short."""
         async for batch in merged:
             for message in batch:
                 if self._count == self._wanted.count or self._size >= MAX_CHARACTERS:
@@ -94,7 +95,7 @@ class Export:
                 self._piece.append(row := self._form.row(message))
                 self._count += 1
                 self._size += len(row)
-                if self._size - self._sent >= _PIECE:
+                if self._size - self._sent >= _CHUNK_CHARACTERS:
                     await self._send(send)
         return False
 
@@ -106,8 +107,8 @@ class Export:
                 found = [
                     each
                     for each in progress.messages
-                    if wanted.filter.lets(each)
-                    and wanted.is_behind(Place(each.timestamp, number, each.offset))
+                    if wanted.filter.matches(each)
+                    and wanted.is_in_range(MessagePosition(each.timestamp, number, each.offset))
                 ]
                 if found:
                     yield found
@@ -118,6 +119,6 @@ class Export:
             self._problems.append({"partition": number, "text": text})
 
     def _note(self, number: int, error: lc.LiftbridgeError) -> None:
-        # These two only say that nothing lies between the start and the end.
+        # These two errors only mean that the requested range is empty.
         if not isinstance(error, (lc.InvalidArgumentError, lc.PartitionReadonlyError)):
-            self._problems.append({"partition": number, "text": str(explained(error))})
+            self._problems.append({"partition": number, "text": str(to_api_error(error))})

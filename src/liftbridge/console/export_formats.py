@@ -1,13 +1,12 @@
-"""The files that the console exports: JSON lines for programs, and CSV for spreadsheets.
+"""The console's export formats: JSON lines for programs, and CSV for spreadsheets.
 
-A line of JSON is what `liftbridge subscribe --json` prints, so `liftbridge publish --input json` takes it.
-
-CSV follows RFC 4180. It is UTF-8 with a byte order mark, without which Excel assumes another encoding.
+JSON lines match the output of `liftbridge subscribe --json`, so `liftbridge publish --input json` accepts
+them. CSV follows RFC 4180, in UTF-8 with a byte order mark, without which Excel assumes another encoding.
 
 Invariants of CSV:
-- No cell begins a formula. That also holds where a spreadsheet expects another separator, and therefore cuts
-  a cell at a comma, a semicolon, a tab or a line break. Quotes protect only the separator of the file.
-- No byte of a key, value or header is lost. Where a cell differs from the bytes, a further column has them.
+- No cell starts a formula (see `liftbridge.admin.export.formulas`).
+- No byte of a key, value or header is lost. If a cell differs from the original bytes, an additional column
+  contains them.
 """
 
 from __future__ import annotations
@@ -21,9 +20,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from liftbridge.cli.common.output import as_json, counted, time_as_text
-from liftbridge.cli.reading.messages import message_document
+from liftbridge.admin.export.formulas import FORMULA_SIGNS, escape_formulas
+from liftbridge.admin.formatting import as_json, message_document
 from liftbridge.client import Message
+from liftbridge.util.formatting import counted, time_as_text
 
 COLUMNS = (
     "stream",
@@ -37,34 +37,26 @@ COLUMNS = (
     "key_bytes",
     "value_bytes",
 )
-_EXCEL_CELL = 32_767  # characters
-# Spreadsheets for East Asian languages also take the signs of full width.
-_SIGNS = r"[=+\-@\uff1d\uff0b\uff0d\uff20]"
-# Where a formula would begin, by the separator of the file.
-_FORMULAS = {
-    separator: re.compile(rf'\A(?=\s*{_SIGNS})|(?<=[{cuts}\t\r\n])(?=[ "]*[=\uff1d]|"*{_SIGNS})')
-    for separator, cuts in ((",", ";"), (";", ";,"))
-}
-_SIGN_AFTER_COMMA = re.compile(rf'(,[ "]*)({_SIGNS})')
-_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?")
+_EXCEL_CELL_LIMIT = 32_767  # characters
+_SIGN_AFTER_COMMA = re.compile(rf'(,[ "]*)({FORMULA_SIGNS})')
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
-class Format(Protocol):
-    """Makes the text of one file."""
+class ExportFormat(Protocol):
+    """A serializer for the messages of one exported file."""
 
     def head(self) -> str:
-        """What the file begins with."""
+        """Return the text at the start of the file."""
 
     def row(self, message: Message) -> str:
-        """A message, with the end of its line."""
+        """Return the line for a message, including its line ending."""
 
     def notes(self) -> list[str]:
-        """What the user should know about the rows so far."""
+        """Return warnings for the user about the rows written so far."""
 
 
-class JsonLines:
-    """An object in each line."""
+class JsonLinesFormat:
+    """An export with one JSON object per line."""
 
     def head(self) -> str:
         return ""
@@ -76,8 +68,8 @@ class JsonLines:
         return []
 
 
-class Csv:
-    """A row of headings, and one for each message."""
+class CsvFormat:
+    """An export with a heading row and one CSV row per message."""
 
     def __init__(self, separator: str) -> None:
         self._separator = separator
@@ -91,11 +83,11 @@ class Csv:
     def row(self, message: Message) -> str:
         (key, key_bytes), (value, value_bytes) = self._cells(message.key), self._cells(message.value)
         headers = message_document(message._replace(key=b"", value=b"")).get("headers")
-        place = inert(message.stream, self._separator), str(message.partition), str(message.offset)
+        place = escape_formulas(message.stream, self._separator), str(message.partition), str(message.offset)
         cells = (
             *place,
             time_as_text(message.timestamp),
-            inert(message.subject, self._separator),
+            escape_formulas(message.subject, self._separator),
             key,
             value,
             self._json(headers) if headers else "",
@@ -103,21 +95,21 @@ class Csv:
             value_bytes,
         )
         self._changed += bool(key_bytes or value_bytes)
-        self._long += max(map(len, cells)) > _EXCEL_CELL
+        self._long += max(map(len, cells)) > _EXCEL_CELL_LIMIT
         return self._line(cells)
 
     def _cells(self, data: bytes) -> tuple[str, str]:
-        """Return bytes as text, empty if they are none. Also return base64 unless the text is exact."""
+        """Return the cell text for `data` (empty if binary), and its base64 unless the text is exact."""
         try:
             text = data.decode()
         except UnicodeDecodeError:
             text = ""
-        shown = "" if _CONTROL.search(text) else inert(text, self._separator)
-        # Base64 may begin with a plus sign, or look like a number.
+        shown = "" if _CONTROL.search(text) else escape_formulas(text, self._separator)
+        # The prefix is needed because base64 may start with a plus sign or look like a number.
         return shown, "" if shown.encode() == data else f"base64:{base64.b64encode(data).decode()}"
 
     def _json(self, headers: object) -> str:
-        """In a JSON string, an escape is the same character to programs, and harmless in a spreadsheet."""
+        """Encode headers as JSON, using JSON escapes for characters that could start a formula."""
         text = json.dumps(headers, ensure_ascii=False).replace(";", "\\u003b")
         if self._separator == ",":
             return text
@@ -138,20 +130,15 @@ class Csv:
             )
         if self._long:
             found.append(
-                f"In {counted(self._long, 'row')}, a cell has more than {_EXCEL_CELL:,} characters, which "
-                "Excel cannot hold. JSON lines have no such limit."
+                f"In {counted(self._long, 'row')}, a cell has more than {_EXCEL_CELL_LIMIT:,} characters, "
+                "which Excel cannot hold. JSON lines have no such limit."
             )
         return found
 
 
-FORMATS: dict[str, Callable[[], Format]] = {
-    "jsonl": JsonLines,
-    "csv": partial(Csv, ","),
-    "csv-semicolons": partial(Csv, ";"),
+FORMATS: dict[str, Callable[[], ExportFormat]] = {
+    "jsonl": JsonLinesFormat,
+    "csv": partial(CsvFormat, ","),
+    "csv-semicolons": partial(CsvFormat, ";"),
 }
-"""By the name in the URL."""
-
-
-def inert(text: str, separator: str = ",") -> str:
-    """Put an apostrophe in front of what would be a formula. A negative number is none."""
-    return text if _NUMBER.fullmatch(text) else _FORMULAS[separator].sub("'", text)
+"""All formats, by their name in the URL."""

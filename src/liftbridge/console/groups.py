@@ -1,4 +1,4 @@
-"""Consumer groups: members, positions and lag, and how the lag has developed while somebody watched."""
+"""The consumer group pages: members, positions, lag, and the lag's history while a page is open."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from dataclasses import asdict
 import anyio
 
 from liftbridge.client import ConsumerGroup, ConsumerGroups
-from liftbridge.console.answers import RefusedError
-from liftbridge.console.history import ManySeries
-from liftbridge.console.watch import Watch
+from liftbridge.console.history import KeyedTimeSeries
+from liftbridge.console.poller import ClusterPoller
+from liftbridge.console.responses import ApiError
 
-FRESH_SECONDS = 2.0
-"""All browsers get the same answer for so long."""
+CACHE_TTL = 2.0
+"""The minimum number of seconds for which all browsers share one result."""
 
 
-class Groups:
-    """What was seen of the groups last."""
+class GroupCache:
+    """A short-lived cache of the cluster's consumer groups, with the history of their lag."""
 
-    def __init__(self, watch: Watch) -> None:
-        self._watch = watch
+    def __init__(self, poller: ClusterPoller) -> None:
+        self._poller = poller
         self._found: ConsumerGroups | None = None
         self._at = self._took = 0.0
-        self._turn = anyio.Lock()
-        self._lags = ManySeries(("lag",))
+        self._lock = anyio.Lock()
+        self._lags = KeyedTimeSeries(("lag",))
 
     async def latest(self, *, fresh: bool = False) -> ConsumerGroups:
-        """The groups. Raises LiftbridgeError when the server does not tell them."""
-        async with self._turn:
+        """Return the groups, fetching them if the cache is stale. Raises LiftbridgeError."""
+        async with self._lock:
             age = time.monotonic() - self._at
-            if self._found is None or fresh or age > max(FRESH_SECONDS, 10 * self._took):
+            if self._found is None or fresh or age > max(CACHE_TTL, 10 * self._took):
                 begun = time.monotonic()
-                self._found = await self._watch.client.cluster.groups()
+                self._found = await self._poller.client.cluster.groups()
                 self._at = time.monotonic()
                 self._took = self._at - begun
                 points: dict[object, dict[str, float | None]] = {
@@ -41,12 +41,12 @@ class Groups:
                 self._lags.add(time.time(), points)
             return self._found
 
-    def forget(self) -> None:
-        """Something was changed: ask again."""
+    def invalidate(self) -> None:
+        """Mark the cache as stale after a change."""
         self._at = 0.0
 
     async def list_document(self, search: str, first: int, count: int) -> dict[str, object]:
-        """A part of the list, the greatest lag first."""
+        """Return a page of the group list, sorted by descending lag."""
         found = await self.latest()
         words = search.lower().split()
         rows = [
@@ -66,7 +66,7 @@ class Groups:
     async def document(self, name: str, first: int, count: int) -> dict[str, object]:
         group = (await self.latest()).groups.get(name) or (await self.latest(fresh=True)).groups.get(name)
         if group is None:
-            raise RefusedError(
+            raise ApiError(
                 404, f"there is no group {name!r}", "A group exists while it has members or stored positions."
             )
         readers = {
@@ -91,7 +91,7 @@ class Groups:
 
 
 def streams_of(group: ConsumerGroup) -> list[str]:
-    """What the members want to read, or where the group has positions."""
+    """Return the streams that the members subscribe to or in which the group has positions."""
     wanted = {stream for member in group.members for stream in member.streams}
     return sorted(wanted | {position.stream for position in group.positions})
 

@@ -1,19 +1,15 @@
-"""Refuses requests before the console looks at them: the wrong host name, other sites, people without a
-login.
+"""Rejects requests with an unknown host name, from another site, or without a required login.
 
-A browser that shows a page of somebody else can be made to send requests to this console. Three checks
-prevent that:
+A foreign web page can make a browser send requests to the console. Three checks prevent that:
+- **Host.** With DNS rebinding, a foreign name resolves to the console's address, and the browser treats both
+  as one site. The console therefore accepts only IP addresses, `localhost` and its configured names.
+- **A custom header.** Another site cannot add it without a CORS preflight, which the console never approves.
+- **Origin and Sec-Fetch-Site.** The browser must report that the request comes from this site. Reverse
+  proxies often rewrite the Host header, so a configured name is accepted as the origin too. With a login, any
+  origin that the browser reports as same-origin is accepted, because a rebound name has no session.
 
-- **Host.** With DNS rebinding, a foreign name leads to the address of the console, and the browser takes both
-  for one site. So the console answers only to IP addresses, `localhost`, and the names that it was told.
-- **A header of our own.** Another site cannot add it without asking first, and the console agrees to nothing.
-- **Origin and Sec-Fetch-Site.** What the browser says about the page must be this site. Reverse proxies often
-  replace the host name of a request, so a name that the console was told will do as well. With a login, any
-  name will do that the browser takes for the same site: after DNS rebinding, nobody is logged in.
-
-A reverse proxy may also serve the console below a path, and pass that path on. It is removed here.
-
-The page itself has no secrets and is sent to everybody; data needs a login, if there is one.
+A reverse proxy may serve the console below a path prefix, which is stripped here. The static files contain no
+secrets and are served to everyone; only the API needs a login.
 """
 
 from __future__ import annotations
@@ -27,16 +23,16 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from liftbridge.console.answers import RefusedError, answer
 from liftbridge.console.command_line import quoted
-from liftbridge.console.login import Login
+from liftbridge.console.login import Authenticator
+from liftbridge.console.responses import ApiError, json_response
 
-OWN_HEADER = "x-liftbridge-console"
-API = "/api/"
-OPEN = frozenset({"/api/login", "/api/session"})
-"""What can be asked without a login."""
+CSRF_HEADER = "x-liftbridge-console"
+API_PREFIX = "/api/"
+PUBLIC_PATHS = frozenset({"/api/login", "/api/session"})
+"""The API paths that need no login."""
 
-HEADERS = (
+SECURITY_HEADERS = (
     (
         b"content-security-policy",
         b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
@@ -51,22 +47,21 @@ HEADERS = (
 )
 
 
-class Guard:
-    """The application around the application.
+class AccessGuard:
+    """ASGI middleware that enforces access control and adds security headers.
 
     Args:
-        app: what answers the requests that are let through.
-        names: host names of the console beside `localhost` and IP addresses.
-        login: checks names and passwords; None for none.
-        user_header: the header in which a reverse proxy names the user; empty for none.
-        files: the paths of everything that is no data.
+        names: accepted host names, in addition to `localhost` and IP addresses.
+        login: the password authenticator, or None if there is no password login.
+        user_header: the header in which a reverse proxy passes the user name, or empty.
+        files: the paths of the static files.
     """
 
     def __init__(
         self,
         app: ASGIApp,
         names: Iterable[str] = (),
-        login: Login | None = None,
+        login: Authenticator | None = None,
         user_header: str = "",
         files: frozenset[str] = frozenset(),
     ) -> None:
@@ -77,46 +72,48 @@ class Guard:
         self._user_header = user_header.lower()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request, or have it answered."""
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
         if scope["type"] != "http":
-            return  # a WebSocket: the server refuses what nobody accepts
+            return  # a WebSocket, which the server rejects unless it is accepted
 
         async def protected(message: Message) -> None:
             if message["type"] == "http.response.start":
-                headers = [*message.get("headers", ()), *HEADERS]
+                headers = [*message.get("headers", ()), *SECURITY_HEADERS]
                 if all(name != b"cache-control" for name, _ in headers):
-                    headers.append((b"cache-control", b"no-cache"))  # files of an older version do not fit
+                    headers.append((b"cache-control", b"no-cache"))  # never reuse an older version's files
                 message["headers"] = headers
             await send(message)
 
-        scope["path"] = own_path(scope["path"], self._files)
+        scope["path"] = strip_proxy_prefix(scope["path"], self._files)
         try:
             headers = Headers(scope=scope)
             self._check_host(headers)
-            if scope["path"].startswith(API):
+            if scope["path"].startswith(API_PREFIX):
                 self._check_site(headers)
                 scope["user"] = self._user(headers)
-                scope["still_allowed"] = partial(self._is_still, scope["user"], headers)
-                if scope["user"] is None and scope["path"] not in OPEN:
-                    raise self._nobody()
-        except RefusedError as error:
-            response = answer({"error": str(error), "advice": error.advice or None}, error.status)
+                scope["still_allowed"] = partial(self._is_still_allowed, scope["user"], headers)
+                if scope["user"] is None and scope["path"] not in PUBLIC_PATHS:
+                    raise self._login_required()
+        except ApiError as error:
+            response = json_response({"error": str(error), "advice": error.advice or None}, error.status)
             await response(scope, receive, protected)
             return
-        if scope["method"] in ("GET", "HEAD") and (folder := self._folder(scope["path"])):
+        if scope["method"] in ("GET", "HEAD") and (folder := self._slash_redirect(scope["path"])):
             response = Response(status_code=307, headers={"location": folder})
             await response(scope, receive, protected)
             return
         await self._app(scope, receive, protected)
 
-    def _folder(self, path: str) -> str:
-        """Where the page is if a reverse proxy has it below this path: `/logs` lacks the slash at its end,
-        without which the browser looks for the parts of the page elsewhere. Empty for other paths."""
+    def _slash_redirect(self, path: str) -> str:
+        """Return a redirect target that adds the trailing slash to a proxy prefix such as `/logs`, or
+        else "".
+
+        Without the slash, the browser would resolve the page's relative URLs against the wrong directory.
+        """
         last = path.rpartition("/")[2]
-        if not self._files or path in self._files or path.startswith(API) or not last or "." in last:
+        if not self._files or path in self._files or path.startswith(API_PREFIX) or not last or "." in last:
             return ""
         return f"./{quote(last)}/"
 
@@ -124,7 +121,7 @@ class Guard:
         given = headers.getlist("host")
         name = host_name(given[0]) if len(given) == 1 else ""
         if not self._knows(name):
-            raise RefusedError(
+            raise ApiError(
                 421,
                 f"this console does not answer to the name {name[:100]!r}",
                 "Open it by its IP address, or start it with --host-name NAME.",
@@ -134,15 +131,13 @@ class Guard:
         return name in self._names or name.endswith(".localhost") or is_address(name)
 
     def _check_site(self, headers: Headers) -> None:
-        if OWN_HEADER not in headers:
-            raise RefusedError(
-                403, "this request does not come from the page of the console", "Reload the page."
-            )
+        if CSRF_HEADER not in headers:
+            raise ApiError(403, "this request does not come from the page of the console", "Reload the page.")
         site = headers.get("sec-fetch-site", "")
         origin = headers.get("origin", "")
         if site not in ("", "same-origin", "none") or (origin and not self._is_own(origin, site, headers)):
             name = host_name(urlsplit(origin).netloc) or "another site"
-            raise RefusedError(
+            raise ApiError(
                 403,
                 f"this request comes from a page of {name[:100]!r}, and this console does not know that name",
                 f"Start the console with --host-name {quoted(name[:100])}, or let the reverse proxy pass the "
@@ -150,62 +145,62 @@ class Guard:
             )
 
     def _is_own(self, origin: str, site: str, headers: Headers) -> bool:
-        """Whether a page from there is that of this console. Behind a proxy the scheme may differ, and the
-        port."""
+        """Return whether `origin` is this console, ignoring scheme and port, which a proxy may change."""
         name = host_name(urlsplit(origin).netloc)
         if name == host_name(headers["host"]) or name in self._names:
             return True
         return site == "same-origin" and bool(self._login or self._user_header)
 
-    def _is_still(self, user: str | None, headers: Headers) -> bool:
-        """Whether the user of a request may still use the console, for answers that take long."""
+    def _is_still_allowed(self, user: str | None, headers: Headers) -> bool:
+        """Return whether a request's user is still logged in, for long-running responses."""
         return self._user(headers) == user
 
     def _user(self, headers: Headers) -> str | None:
-        """Who sends a request: empty where nobody has to say, None for somebody who has not."""
+        """Return the user name, "" if no login is configured, or None if the user has not logged in."""
         if self._user_header:
             named = headers.getlist(self._user_header)
             return named[0] if len(named) == 1 and named[0].strip() else None
         if self._login is None:
             return ""
         found = (
-            self._login.user(secret) for secret in secrets_of(headers.getlist("cookie"), self._login.cookie)
+            self._login.user(secret)
+            for secret in cookie_values(headers.getlist("cookie"), self._login.cookie)
         )
         return next((user for user in found if user is not None), None)
 
-    def _nobody(self) -> RefusedError:
+    def _login_required(self) -> ApiError:
         if self._user_header:
             text = f"the reverse proxy has not named a user in the header {self._user_header}"
-            return RefusedError(401, text, "Open the console through the proxy, and log in there.")
-        return RefusedError(401, "nobody is logged in", "Log in.")
+            return ApiError(401, text, "Open the console through the proxy, and log in there.")
+        return ApiError(401, "nobody is logged in", "Log in.")
 
 
-def secrets_of(cookies: Iterable[str], name: str) -> list[str]:
-    """The values of all cookies of this name. Those of others on the same host may have any form."""
+def cookie_values(cookies: Iterable[str], name: str) -> list[str]:
+    """Return the values of all cookies called `name`, tolerating malformed cookies of other applications."""
     pairs = (each.partition("=") for header in cookies for each in header.split(";"))
     return [value.strip().strip('"') for key, _, value in pairs if key.strip() == name]
 
 
-def own_path(path: str, files: frozenset[str] = frozenset()) -> str:
-    """A path without what a reverse proxy has in front of it: `/logs/api/health` is `/api/health`.
+def strip_proxy_prefix(path: str, files: frozenset[str] = frozenset()) -> str:
+    """Strip a reverse proxy's path prefix, so that `/logs/api/health` becomes `/api/health`.
 
-    `files` are the paths of the page and its parts.
+    `files` are the paths of the static files.
     """
-    _, api, rest = path.rpartition(API)
+    _, api, rest = path.rpartition(API_PREFIX)
     if api:
         return f"{api}{rest}"
     return max(filter(path.endswith, files), key=len, default=path)
 
 
 def host_name(netloc: str) -> str:
-    """The name in `NAME:PORT` or `[ADDRESS]:PORT`, in lower case."""
+    """Return the lower-case host in `NAME:PORT` or `[ADDRESS]:PORT`."""
     if netloc.startswith("["):
         return netloc[1:].partition("]")[0].lower()
     return netloc.partition(":")[0].lower().rstrip(".")
 
 
 def is_address(name: str) -> bool:
-    """Whether a name is an IP address, which cannot be rebound."""
+    """Return whether `name` is an IP address, and therefore immune to DNS rebinding."""
     try:
         ipaddress.ip_address(name)
     except ValueError:

@@ -1,4 +1,4 @@
-"""What the console has measured in the last minutes, for graphs. It is kept in memory only."""
+"""In-memory time series of recent measurements, for the console's graphs."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from array import array
 from collections.abc import Iterable, Mapping
 
 POINTS = 300
-"""Of a graph of the cluster, one for each look."""
+"""The number of points in a cluster-wide graph, one per poll."""
 STREAM_POINTS = 120
-"""Of a graph of a stream: there may be many thousands of them."""
+"""The number of points in a per-stream graph. It is smaller because there may be thousands of streams."""
 
 
-class Series:
-    """Several values over time, in columns. The oldest points make room for new ones."""
+class TimeSeries:
+    """A bounded history of several named values, which discards its oldest points."""
 
     def __init__(self, names: Iterable[str], points: int = POINTS) -> None:
         self._points = points
@@ -20,17 +20,17 @@ class Series:
         self._columns = {name: array("f") for name in names}
 
     def add(self, time: float, **values: float | None) -> None:
-        """Add a point; None is a gap."""
+        """Add a point. A value of None leaves a gap in the graph."""
         self._times.append(time)
         for name, column in self._columns.items():
             value = values[name]
             column.append(float("nan") if value is None else value)
-        if len(self._times) > self._points * 5 // 4:  # not each time, as it moves everything
+        if len(self._times) > self._points * 5 // 4:  # trim in bulk, since trimming copies the arrays
             for each in (self._times, *self._columns.values()):
                 del each[: -self._points]
 
     def document(self) -> dict[str, list[float | None]]:
-        """The points as JSON: `time` in seconds, and a list for each value."""
+        """Return the points as JSON: a list `time` in seconds, and a list for each value."""
         found: dict[str, list[float | None]] = {
             "time": [round(time, 1) for time in self._times[-self._points :]]
         }
@@ -39,23 +39,23 @@ class Series:
         return found
 
 
-class ManySeries:
-    """The same for things that come and go, such as streams, by their names."""
+class KeyedTimeSeries:
+    """A time series for each member of a changing set, such as the streams of a cluster."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = tuple(names)
-        self._series: dict[object, Series] = {}
+        self._series: dict[object, TimeSeries] = {}
 
     def add(self, time: float, points: Mapping[object, Mapping[str, float | None]]) -> None:
-        """Add a point to each, and forget those that are not there any more."""
+        """Add a point for each key, and drop the series of keys that are absent from `points`."""
         for key in self._series.keys() - points.keys():
             del self._series[key]
         for key, values in points.items():
             series = self._series.get(key)
             if series is None:
-                series = self._series[key] = Series(self._names, STREAM_POINTS)
+                series = self._series[key] = TimeSeries(self._names, STREAM_POINTS)
             series.add(time, **values)
 
     def document(self, key: object) -> dict[str, list[float | None]]:
-        """The points of one; empty lists for one that is not known."""
-        return self._series.get(key, Series(self._names)).document()
+        """Return the points for one key, or empty lists if the key is unknown."""
+        return self._series.get(key, TimeSeries(self._names)).document()

@@ -1,11 +1,10 @@
-"""Who may use the console when others than this machine can reach it.
+"""Password login and sessions, for a console that other machines can reach.
 
-Names and passwords are in a file that `liftbridge token create NAME --password` writes, with hashes by
-scrypt. The file is read again when it has changed, so a revoked name is logged out. Sessions are kept in
-memory, and a restart ends them.
+`liftbridge token create NAME --password` writes user names and scrypt hashes to a file. The file is reloaded
+when it changes, so a revoked user is logged out. Sessions are kept in memory and end at a restart.
 
-Guessing is slow on purpose: scrypt takes a part of a second, and one password is checked at a time. An
-unknown name takes as long as a wrong password.
+Guessing is deliberately slow: scrypt takes a fraction of a second, and only one password is checked at a
+time. An unknown name takes as long as a wrong password.
 """
 
 from __future__ import annotations
@@ -20,40 +19,38 @@ from pathlib import Path
 import anyio
 import anyio.to_thread
 
-from liftbridge.console.answers import RefusedError
+from liftbridge.console.responses import ApiError
 from liftbridge.protocol.token_file import Entry, TokenFileError, read, with_password
 
 COOKIE = "liftbridge-console"
-"""Begins the name of the cookie, which a browser sends to all ports of a host."""
-SESSION_SECONDS = 12 * 3600.0
+"""The prefix of the cookie name. Each console adds a suffix, since browsers share cookies between ports."""
+SESSION_LIFETIME = 12 * 3600.0
 MAX_SESSIONS = 10_000
-MAX_WAITING = 20
-"""Logins that wait for their turn."""
+MAX_WAITING_LOGINS = 20
 MAX_PASSWORD = 1024
 
 
 @dataclass(frozen=True)
-class _Session:
+class _LoginSession:
     entry: Entry
     ends: float
 
 
-class Login:
-    """Checks passwords and keeps sessions. Raises TokenFileError for a file that cannot be used.
+class Authenticator:
+    """A password checker and session store. The constructor raises TokenFileError if the file is unusable.
 
-    Attributes:
-        cookie: the name of the cookie, which no other console has, and which stays after a restart.
+    `cookie` is the name of the session cookie, which is unique to this console and stable across restarts.
     """
 
     def __init__(self, path: Path, port: int = 0) -> None:
-        """`path` has names and passwords, and `port` is where the console listens."""
+        """Load the password file at `path`. The console's `port` makes the cookie name unique."""
         self._path = path
         self._seen: tuple[int, int, int] | None = None
         self._entries: tuple[Entry, ...] = ()
-        self._sessions: dict[str, _Session] = {}
-        self._turn = anyio.Lock()
+        self._sessions: dict[str, _LoginSession] = {}
+        self._lock = anyio.Lock()
         self._waiting = 0
-        self._nobody, _ = with_password("nobody", 0.0, secrets.token_urlsafe())
+        self._dummy_entry, _ = with_password("nobody", 0.0, secrets.token_urlsafe())
         place = f"{socket.gethostname()} {path.absolute()} {port}"
         self.cookie = f"{COOKIE}-{hashlib.sha256(place.encode(errors='replace')).hexdigest()[:12]}"
         if not self._passwords():
@@ -62,7 +59,7 @@ class Login:
             )
 
     def _passwords(self) -> tuple[Entry, ...]:
-        """The entries of the file that are valid now."""
+        """Return the unexpired password entries, reloading the file if it has changed."""
         try:
             found = self._path.stat()
         except OSError as error:
@@ -78,36 +75,36 @@ class Login:
         return tuple(entry for entry in self._entries if entry.expires > time.time())
 
     async def login(self, name: str, password: str) -> str:
-        """Check a password; returns the secret of a new session. Raises RefusedError."""
-        if self._waiting >= MAX_WAITING:
-            raise RefusedError(429, "too many people log in at the same time", "Try again in a few seconds.")
+        """Check a password and return the secret of a new session. Raises ApiError."""
+        if self._waiting >= MAX_WAITING_LOGINS:
+            raise ApiError(429, "too many logins are in progress", "Try again in a few seconds.")
         self._waiting += 1
         try:
-            async with self._turn:
+            async with self._lock:
                 entry = await anyio.to_thread.run_sync(self._checked, name, password[:MAX_PASSWORD])
         except TokenFileError as error:
-            raise RefusedError(500, str(error), "Whoever runs the console has to repair the file.") from error
+            raise ApiError(500, str(error), "The console's operator must repair the file.") from error
         finally:
             self._waiting -= 1
         if entry is None:
-            raise RefusedError(401, "name or password is wrong")
+            raise ApiError(401, "name or password is wrong")
         now = time.time()
         self._sessions = {key: each for key, each in self._sessions.items() if each.ends > now}
         while len(self._sessions) >= MAX_SESSIONS:
             del self._sessions[next(iter(self._sessions))]
         secret = secrets.token_urlsafe(32)
-        self._sessions[secret] = _Session(entry, now + SESSION_SECONDS)
+        self._sessions[secret] = _LoginSession(entry, now + SESSION_LIFETIME)
         return secret
 
     def _checked(self, name: str, password: str) -> Entry | None:
         own = [entry for entry in self._passwords() if entry.name == name]
-        for entry in own or [self._nobody]:
-            if entry.has_password(password) and entry is not self._nobody:
+        for entry in own or [self._dummy_entry]:
+            if entry.has_password(password) and entry is not self._dummy_entry:
                 return entry
         return None
 
     def user(self, secret: str) -> str | None:
-        """The name behind a session; None if it has ended, or the name was revoked."""
+        """Return a session's user name, or None if the session has expired or the user was revoked."""
         session = self._sessions.get(secret)
         if session is None or session.ends <= time.time():
             return None
@@ -122,6 +119,6 @@ class Login:
 
 
 def cookie(name: str, secret: str, *, secure: bool) -> str:
-    """The header that gives a browser its session, or takes it with an empty secret."""
-    age = int(SESSION_SECONDS) if secret else 0
+    """Return the Set-Cookie value that starts a session, or that ends it if `secret` is empty."""
+    age = int(SESSION_LIFETIME) if secret else 0
     return f"{name}={secret}; Path=/; Max-Age={age}; HttpOnly; SameSite=Strict{'; Secure' if secure else ''}"

@@ -1,4 +1,4 @@
-"""The overview: whether all is well, what is wrong, the servers, the traffic, and the busiest streams."""
+"""The overview page: the cluster's health, servers, traffic and busiest streams."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import heapq
 from collections.abc import Sequence
 
 from liftbridge.client import BrokerState, BrokerStatus
-from liftbridge.console.answers import milliseconds
-from liftbridge.console.findings import Finding, level_of
-from liftbridge.console.snapshot import Snapshot
+from liftbridge.console.findings import HealthFinding, level_of
+from liftbridge.console.poller import ClusterPoller
+from liftbridge.console.responses import milliseconds
+from liftbridge.console.snapshot import ClusterSnapshot
 from liftbridge.console.streams import row_document
-from liftbridge.console.watch import Watch
 
-_BUSIEST = 6
+_BUSIEST_STREAMS = 6
 SILENT = "silent"
-"""The problem of a server that does not tell the controller how it is."""
+"""The problem cause of a server that has stopped reporting its state to the controller."""
 
 
-def finding_document(finding: Finding, connection: Sequence[str]) -> dict[str, object]:
+def finding_document(finding: HealthFinding, connection: Sequence[str]) -> dict[str, object]:
     return {
         "key": finding.key,
         "level": finding.level,
@@ -33,47 +33,54 @@ def finding_document(finding: Finding, connection: Sequence[str]) -> dict[str, o
 
 
 def health_document(
-    watch: Watch, connection: Sequence[str], notes: Sequence[Finding] = ()
+    poller: ClusterPoller, connection: Sequence[str], notes: Sequence[HealthFinding] = ()
 ) -> dict[str, object]:
-    """Whether all is well; a part of every page. The level is `unknown` where nobody may or can tell."""
-    fault, snapshot = watch.late, watch.snapshot
-    findings = [finding_document(each, connection) for each in (*watch.findings, *notes)]
-    level = level_of(watch.findings)
+    """Return the health summary shown on every page. The level is `unknown` if the status is unavailable."""
+    fault, snapshot = poller.late, poller.snapshot
+    findings = [finding_document(each, connection) for each in (*poller.findings, *notes)]
+    level = level_of(poller.findings)
     if level == "good" and (snapshot is None or snapshot.status is None):
         level = "unknown"
     if fault is not None:
-        lost = Finding("no-answer", fault.level, fault.title, fault.text, fault.advice, since=fault.since)
+        lost = HealthFinding(
+            "no-answer", fault.level, fault.title, fault.text, fault.advice, since=fault.since
+        )
         findings.insert(0, finding_document(lost, connection))
         level = "bad" if level == "bad" else fault.level
     return {
         "level": level,
         "findings": findings,
         "time": None if snapshot is None else snapshot.time * 1000,
-        "interval": watch.interval * 1000,
+        "interval": poller.interval * 1000,
     }
 
 
 def overview_document(
-    watch: Watch, snapshot: Snapshot, connection: Sequence[str], notes: Sequence[Finding] = ()
+    poller: ClusterPoller,
+    snapshot: ClusterSnapshot,
+    connection: Sequence[str],
+    notes: Sequence[HealthFinding] = (),
 ) -> dict[str, object]:
-    """`notes` are findings that only this page shows."""
+    """Return the overview. `notes` are additional findings that only this page shows."""
     servers = servers_of(snapshot)
-    if watch.late is not None:
-        servers = [server | {"state": "unknown"} for server in servers]  # what was seen last says nothing now
-    busiest = heapq.nlargest(_BUSIEST, snapshot.users_streams, key=lambda row: (row.rate_in, row.newest or 0))
+    if poller.late is not None:
+        servers = [server | {"state": "unknown"} for server in servers]  # the last snapshot is stale
+    busiest = heapq.nlargest(
+        _BUSIEST_STREAMS, snapshot.users_streams, key=lambda row: (row.rate_in, row.newest or 0)
+    )
     return {
-        **health_document(watch, connection, notes),
+        **health_document(poller, connection, notes),
         "partial": snapshot.partial,
         "missing": list(snapshot.missing),
         "totals": {"servers": len(servers), **_totals(snapshot)},
         "servers": servers,
-        "traffic": watch.traffic.document(),
+        "traffic": poller.traffic.document(),
         "busiest": [row_document(row) for row in busiest],
     }
 
 
-def _totals(snapshot: Snapshot) -> dict[str, object]:
-    """Sums over the streams of users; None for what is not known, or not yet."""
+def _totals(snapshot: ClusterSnapshot) -> dict[str, object]:
+    """Return totals over all non-internal streams, with None for unknown values."""
     if snapshot.partial:
         return dict.fromkeys(("streams", "partitions", "messages", "size", "in", "out"))
     rows = snapshot.users_streams
@@ -89,8 +96,8 @@ def _totals(snapshot: Snapshot) -> dict[str, object]:
     return {"streams": len(rows), "partitions": sum(row.partitions for row in rows), **sums}
 
 
-def servers_of(snapshot: Snapshot) -> list[dict[str, object]]:
-    """The servers, the ones that need attention first."""
+def servers_of(snapshot: ClusterSnapshot) -> list[dict[str, object]]:
+    """Return the servers as JSON, starting with those that need attention."""
     status = snapshot.status
     if status is None:
         return [
@@ -111,7 +118,7 @@ def servers_of(snapshot: Snapshot) -> list[dict[str, object]]:
 
 
 def _is_silent(broker: BrokerStatus) -> bool:
-    """Whether a server does not answer, and the others have not given it up yet."""
+    """Return whether a server has stopped responding but has not been fenced yet."""
     return broker.state is BrokerState.ACTIVE and any(each.cause == SILENT for each in broker.problems)
 
 

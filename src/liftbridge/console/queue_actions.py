@@ -1,4 +1,4 @@
-"""The changes of work queues that the console offers. `ACTIONS` in `actions.py` lists them."""
+"""The console's actions on work queues. `ACTIONS` in `actions.py` registers them."""
 
 from __future__ import annotations
 
@@ -6,49 +6,51 @@ from collections.abc import Callable
 from typing import Literal
 
 from liftbridge import client as lc
-from liftbridge.console.answers import RefusedError
-from liftbridge.console.arguments import Arguments
-from liftbridge.console.command_line import Command, Flags, flag, switch
+from liftbridge.console.arguments import ActionArguments
+from liftbridge.console.command_line import CommandLine, Flags, flag, switch
 from liftbridge.console.findings import counted
+from liftbridge.console.responses import ApiError
 from liftbridge.util.quantities import INT64_MAX
 
 Document = dict[str, object]
 
 
-def command(action: str, more: Callable[[Arguments], Flags] = lambda _: ()) -> Callable[[Arguments], Command]:
-    """Make the command line of an action on a queue, with `more` flags."""
-    return lambda given: Command(
+def command(
+    action: str, more: Callable[[ActionArguments], Flags] = lambda _: ()
+) -> Callable[[ActionArguments], CommandLine]:
+    """Return the command line builder for a queue action. `more` supplies additional flags."""
+    return lambda given: CommandLine(
         action, (given.text("stream"),), flag("--group", given.text("group")) + more(given)
     )
 
 
-def purge_flags(given: Arguments) -> Flags:
+def purge_flags(given: ActionArguments) -> Flags:
     what = _purged(given)
     return switch(f"--{what}", what != "open") + switch("--yes")
 
 
-def job_flags(given: Arguments) -> Flags:
+def job_flags(given: ActionArguments) -> Flags:
     partition, offset = _job(given)
     return flag("--partition", partition) + flag("--offset", offset)
 
 
-async def retry_dead_jobs(client: lc.Client, given: Arguments) -> Document:
+async def retry_dead_jobs(client: lc.Client, given: ActionArguments) -> Document:
     jobs = await client.cluster.retry_dead_jobs(*_queue(given))
     done = f"{counted(jobs.retried, 'dead job')} sent back"
     if jobs.remaining:
         done += f"; the queue has no room for {jobs.remaining:,} more now"
     if jobs.missing:
-        done += f"; the letters of {jobs.missing:,} are gone"
+        done += f"; the dead letters of {jobs.missing:,} are gone"
     return {"done": done}
 
 
-async def purge(client: lc.Client, given: Arguments) -> Document:
+async def purge(client: lc.Client, given: ActionArguments) -> Document:
     what = _purged(given)
     purged = await client.cluster.purge_queue(*_queue(given), what)
     return {"done": "The lost jobs are dismissed" if what == "lost" else f"{counted(purged, 'job')} dropped"}
 
 
-async def retry_job(client: lc.Client, given: Arguments) -> Document:
+async def retry_job(client: lc.Client, given: ActionArguments) -> Document:
     partition, offset = _job(given)
     before = await client.cluster.retry_job(*_queue(given), offset, partition=partition)
     _check_was_open(before, given)
@@ -57,36 +59,36 @@ async def retry_job(client: lc.Client, given: Arguments) -> Document:
     return {"done": f"Job {partition}/{offset} is already {before.value.replace('_', ' ')}"}
 
 
-async def drop_job(client: lc.Client, given: Arguments) -> Document:
+async def drop_job(client: lc.Client, given: ActionArguments) -> Document:
     partition, offset = _job(given)
     _check_was_open(await client.cluster.drop_job(*_queue(given), offset, partition=partition), given)
     return {"done": f"Job {partition}/{offset} dropped"}
 
 
-async def pause(client: lc.Client, given: Arguments) -> Document:
+async def pause(client: lc.Client, given: ActionArguments) -> Document:
     held = await client.cluster.pause_queue(*_queue(given))
     finishing = f"; its workers finish the {counted(held, 'job')} that they hold" if held else ""
     return {"done": f"The queue is paused{finishing}"}
 
 
-async def resume(client: lc.Client, given: Arguments) -> Document:
+async def resume(client: lc.Client, given: ActionArguments) -> Document:
     await client.cluster.resume_queue(*_queue(given))
     return {"done": "The queue is resumed"}
 
 
-def _queue(given: Arguments) -> tuple[str, str]:
+def _queue(given: ActionArguments) -> tuple[str, str]:
     return given.text("stream"), given.text("group")
 
 
-def _job(given: Arguments) -> tuple[int, int]:
-    return given.whole("partition"), given.whole("offset", most=INT64_MAX)
+def _job(given: ActionArguments) -> tuple[int, int]:
+    return given.integer("partition"), given.integer("offset", maximum=INT64_MAX)
 
 
-def _purged(given: Arguments) -> Literal["open", "dead", "lost"]:
+def _purged(given: ActionArguments) -> Literal["open", "dead", "lost"]:
     return "dead" if given.switch("dead") else "lost" if given.switch("lost") else "open"
 
 
-def _check_was_open(before: lc.JobState, given: Arguments) -> None:
+def _check_was_open(before: lc.JobState, given: ActionArguments) -> None:
     if before is lc.JobState.FINISHED:
         text = "job {}/{} is neither open nor dead".format(*_job(given))
-        raise RefusedError(404, text, "It may have been done, dropped or erased meanwhile.")
+        raise ApiError(404, text, "It may have been done, dropped or erased meanwhile.")

@@ -1,4 +1,4 @@
-"""Work queues: their jobs, and how the numbers have developed while somebody watched."""
+"""The work queue pages: job counts, and their history while a page is open."""
 
 from __future__ import annotations
 
@@ -9,69 +9,69 @@ from dataclasses import asdict
 import anyio
 
 from liftbridge.client import Client, LiftbridgeError, QueueDescription, QueuePartition
-from liftbridge.console.answers import RefusedError, milliseconds
-from liftbridge.console.command_line import Command, flag
-from liftbridge.console.findings import Finding, counted
-from liftbridge.console.groups import FRESH_SECONDS
-from liftbridge.console.history import ManySeries
-from liftbridge.console.watch import Watch
+from liftbridge.console.command_line import CommandLine, flag
+from liftbridge.console.findings import HealthFinding, counted
+from liftbridge.console.groups import CACHE_TTL
+from liftbridge.console.history import KeyedTimeSeries
+from liftbridge.console.poller import ClusterPoller
+from liftbridge.console.responses import ApiError, milliseconds
 
 _STATES = ("waiting", "in_progress", "delayed", "dead")
-_OPEN_JOBS = 50
-_NAMED_QUEUES = 20
-_OVERVIEW_TIMEOUT = 0.5  # seconds for which the overview waits for newer numbers
-MOST_DEAD_JOBS = 1000
+_MAX_OPEN_JOBS = 50
+_MAX_NAMED_QUEUES = 20
+_OVERVIEW_TIMEOUT = 0.5  # seconds that the overview waits for fresh job counts
+MAX_DEAD_JOBS = 1000
 
 
-class Queues:
-    """What was seen of the queues last."""
+class QueueCache:
+    """A short-lived cache of the cluster's work queues, with the history of their job counts."""
 
-    def __init__(self, watch: Watch) -> None:
-        self._watch = watch
+    def __init__(self, poller: ClusterPoller) -> None:
+        self._poller = poller
         self._found: dict[tuple[str, str], QueueDescription] = {}
         self._stale_at = 0.0
-        self._turn = anyio.Lock()
-        self._history = ManySeries(_STATES)
-        self._notes: list[Finding] = []
+        self._lock = anyio.Lock()
+        self._history = KeyedTimeSeries(_STATES)
+        self._notes: list[HealthFinding] = []
         self._poll_wanted = anyio.Event()
         self._polled = anyio.Event()
 
     async def run(self) -> None:
-        """Poll for the overview, which has to show a failed server without waiting for its queues."""
+        """Refresh the overview's notes in the background, so that a failed server cannot delay it."""
         while True:
             await self._poll_wanted.wait()
             try:
                 self._notes = list(_notes_on((await self._latest()).values()))
-            except (LiftbridgeError, RefusedError):  # the page of the queues shows the reason
+            except (LiftbridgeError, ApiError):  # the queues page shows the error
                 self._notes = []
             self._polled.set()
             self._poll_wanted, self._polled = anyio.Event(), anyio.Event()
 
-    async def notes(self) -> list[Finding]:
-        """What the overview says about queues. The servers report blocked queues and lost jobs themselves."""
+    async def notes(self) -> list[HealthFinding]:
+        """Return the overview's notes on queues. Servers report blocked queues and lost jobs."""
         self._poll_wanted.set()
         with anyio.move_on_after(_OVERVIEW_TIMEOUT):
             await self._polled.wait()
         return self._notes
 
     async def _latest(self, *, fresh: bool = False) -> dict[tuple[str, str], QueueDescription]:
-        """The queues by stream and group. Raises LiftbridgeError when the server does not tell them."""
-        async with self._turn:
+        """Return the queues by stream and group, fetching them if stale. Raises LiftbridgeError."""
+        async with self._lock:
             begun = time.monotonic()
             if fresh or begun >= self._stale_at:
-                queues = await self._watch.client.cluster.queues()
+                queues = await self._poller.client.cluster.queues()
                 self._found = {(each.stream, each.group): each for each in queues}
                 took = time.monotonic() - begun
-                self._stale_at = begun + took + max(FRESH_SECONDS, 10 * took)
+                self._stale_at = begun + took + max(CACHE_TTL, 10 * took)
                 self._history.add(time.time(), {name: _point(each) for name, each in self._found.items()})
             return self._found
 
-    def forget(self) -> None:
-        """Something was changed: ask again."""
+    def invalidate(self) -> None:
+        """Mark the cache as stale after a change."""
         self._stale_at = 0.0
 
     async def list_document(self, search: str, first: int, count: int) -> dict[str, object]:
-        """A part of the list, those with the most waiting jobs first."""
+        """Return a page of the queue list, sorted by descending number of waiting jobs."""
         found, words = await self._latest(), search.lower().split()
         rows = [queue for name, queue in found.items() if all(w in "\n".join(name).lower() for w in words)]
         rows.sort(key=lambda queue: -queue.waiting)
@@ -82,7 +82,7 @@ class Queues:
         queue = (await self._latest()).get(name) or (await self._latest(fresh=True)).get(name)
         if queue is None:
             text = f"there is no queue of group {group!r} on stream {stream!r}"
-            raise RefusedError(404, text, "The first worker creates it.")
+            raise ApiError(404, text, "The first worker creates it.")
         jobs = [(each.partition, job) for each in queue.partitions for job in each.open_jobs]
         jobs.sort(key=lambda each: -each[1].deliveries)
         return {
@@ -94,20 +94,20 @@ class Queues:
             ],
             "jobs": [
                 asdict(job) | {"partition": partition, "due": milliseconds(job.due)}
-                for partition, job in jobs[:_OPEN_JOBS]
+                for partition, job in jobs[:_MAX_OPEN_JOBS]
             ],
             "history": self._history.document(name),
         }
 
 
 async def dead_jobs_document(client: Client, stream: str, group: str, count: int) -> dict[str, object]:
-    """The dead jobs of a queue that died first."""
+    """Return the oldest `count` dead jobs of a queue."""
     jobs = await client.cluster.dead_jobs(stream, group, limit=count)
     return {"jobs": [asdict(job) | {"died": milliseconds(job.died)} for job in jobs]}
 
 
-def _notes_on(queues: Collection[QueueDescription]) -> Iterator[Finding]:
-    """Queues that need somebody's attention, although the cluster is healthy."""
+def _notes_on(queues: Collection[QueueDescription]) -> Iterator[HealthFinding]:
+    """Yield findings for queues that need attention even though the cluster is healthy."""
     if dead := sorted((each for each in queues if each.dead), key=lambda each: -each.dead):
         title = f"{counted(sum(each.dead for each in dead), 'dead job')} in {counted(len(dead), 'queue')}"
         advice = "Open a queue to see why they failed, and to retry or drop them."
@@ -129,10 +129,12 @@ def _notes_on(queues: Collection[QueueDescription]) -> Iterator[Finding]:
         yield _note("paused-queues", counted(len(paused), "paused queue"), advice, paused, "queue resume")
 
 
-def _note(key: str, title: str, advice: str, queues: list[QueueDescription], action: str = "") -> Finding:
-    command = Command(action, (queues[0].stream,), flag("--group", queues[0].group)) if action else None
-    named = tuple((each.stream, each.group) for each in queues[:_NAMED_QUEUES])
-    return Finding(key, "note", title, advice=advice, command=command, queues=named)
+def _note(
+    key: str, title: str, advice: str, queues: list[QueueDescription], action: str = ""
+) -> HealthFinding:
+    command = CommandLine(action, (queues[0].stream,), flag("--group", queues[0].group)) if action else None
+    named = tuple((each.stream, each.group) for each in queues[:_MAX_NAMED_QUEUES])
+    return HealthFinding(key, "note", title, advice=advice, command=command, queues=named)
 
 
 def _point(queue: QueueDescription) -> dict[str, float | None]:

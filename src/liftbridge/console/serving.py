@@ -1,6 +1,6 @@
-"""The process of the console: where it listens, who may reach it, and how it ends.
+"""The console's process: its listening socket, TLS certificate, login requirement and shutdown.
 
-Invariant: on an address that other machines reach, it does not start without a login.
+Invariant: the console refuses to start without a login on an address that other machines can reach.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ import ssl
 import sys
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 import uvicorn
 
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.session import Target
+from liftbridge.admin.connection import ConnectionTarget
+from liftbridge.admin.errors import CommandError, Exit
 from liftbridge.client._connections.tls import PassPhrase
-from liftbridge.console.app import Settings, make_app
-from liftbridge.console.login import Login
-from liftbridge.console.watch import Watch
+from liftbridge.console.app import ConsoleSettings, make_app
+from liftbridge.console.login import Authenticator
+from liftbridge.console.poller import ClusterPoller
 from liftbridge.net.listening import ALL, open_listeners
 from liftbridge.protocol.token_file import TokenFileError
 from liftbridge.util.file_watch import FileWatch
@@ -38,39 +38,33 @@ _logger = logging.getLogger("liftbridge.console")
 
 
 @dataclass(frozen=True)
-class Options:
-    """What the command line of `liftbridge console` says."""
+class ConsoleOptions:
+    """The command-line options of `liftbridge console`."""
 
     listen: str = DEFAULT_LISTEN
     descriptor: int | None = None
-    """A socket that listens already, from the process that has started this one."""
+    """A listening socket inherited from the parent process."""
     allow_changes: bool = False
     auth_file: Path | None = None
     user_header: str = ""
     host_names: tuple[str, ...] = ()
     certificate: Path | None = None
     key: Path | None = None
-    connection: tuple[str, ...] = field(default=())
-    """The flags that name the cluster, for the command lines that the console shows."""
+    connection: tuple[str, ...] = ()
+    """The flags that select the cluster, appended to the displayed command lines."""
 
 
-def serve(target: Target, options: Options, started: Callable[[str], None]) -> None:
-    """Run the console until a signal ends it.
+def serve(target: ConnectionTarget, options: ConsoleOptions, started: Callable[[str], None]) -> None:
+    """Run the console until a signal stops it. Raises CommandError if it cannot start.
 
-    Args:
-        target: the cluster.
-        options: the command line.
-        started: called with the URL when browsers can connect.
-
-    Raises:
-        CommandError: it cannot start.
+    `started` is called with the console's URL once browsers can connect.
     """
-    place = _place(options)
-    login = login_of(options, place)  # before anybody can connect
+    place = _listen_address(options)
+    login = login_of(options, place)  # check this before accepting connections
     listeners = place.listen() if options.descriptor is None else [socket.socket(fileno=options.descriptor)]
     try:
         secure = options.certificate is not None
-        settings = Settings(
+        settings = ConsoleSettings(
             allow_changes=options.allow_changes,
             connection=options.connection,
             host_names=options.host_names,
@@ -78,9 +72,9 @@ def serve(target: Target, options: Options, started: Callable[[str], None]) -> N
             user_header=options.user_header,
             secure=secure,
         )
-        renewal = _renewal(options)
+        renewal = _certificate_reloader(options)
         config = uvicorn.Config(
-            make_app(Watch(target), settings, None if renewal is None else renewal.run),
+            make_app(ClusterPoller(target), settings, None if renewal is None else renewal.run),
             lifespan="on",
             http="h11",
             ws="none",
@@ -94,12 +88,12 @@ def serve(target: Target, options: Options, started: Callable[[str], None]) -> N
         if renewal is not None:
             config.ssl = renewal.context
         server = uvicorn.Server(config)
-        logging.getLogger("uvicorn.error").addFilter(_is_no_cancellation)
+        logging.getLogger("uvicorn.error").addFilter(_is_not_cancellation)
         for number in (signal.SIGINT, signal.SIGTERM):
-            # uvicorn ends at a signal, and sends it once more to whoever handled it before.
+            # After shutting down on a signal, uvicorn raises the signal again for the previous handler.
             signal.signal(number, lambda *_: None)
         if options.descriptor is not None:
-            threading.Thread(target=_end_with_parent, args=(server,), daemon=True).start()
+            threading.Thread(target=_exit_with_parent, args=(server,), daemon=True).start()
         started(url_of(listeners[0], secure=secure))
         server.run(sockets=listeners)
     finally:
@@ -107,18 +101,16 @@ def serve(target: Target, options: Options, started: Callable[[str], None]) -> N
             listener.close()
 
 
-def _is_no_cancellation(record: logging.LogRecord) -> bool:
-    """uvicorn cancels long answers when it stops, and says so. It would also log a traceback for each."""
+def _is_not_cancellation(record: logging.LogRecord) -> bool:
+    """Filter out the traceback that uvicorn logs for each long response that it cancels at shutdown."""
     return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
-class Renewal:
-    """The certificate of HTTPS, which is read again when its files change. Raises OSError and ValueError.
+class CertificateReloader:
+    """An HTTPS context that reloads its certificate when the files change.
 
-    Files that do not fit together change nothing: a certificate may be there before its key.
-
-    Attributes:
-        context: what the server uses.
+    The constructor raises OSError or ValueError. A reload with a mismatched pair is ignored, because the new
+    certificate may be written before its key.
     """
 
     def __init__(self, certificate: Path, key: Path | None) -> None:
@@ -134,40 +126,41 @@ class Renewal:
         return context
 
     async def run(self) -> None:
-        """Renew the certificate when its files change, until cancelled."""
+        """Reload the certificate whenever its files change, until cancelled."""
         while True:
             await self._files.wait_changed()
             self._files.note_reading()
             try:
-                # A context keeps a certificate whose key it has refused, so another one tries them.
+                # Try the files on a scratch context first, since a context keeps a certificate even if it
+                # rejects the key.
                 self._loaded()
                 load_pair(self.context, self._certificate, self._key, self._phrase)
             except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
                 text = "the changed certificate %s cannot be used: %s; the last one stays in use"
                 _logger.warning(text, self._certificate, error)
             else:
-                _logger.info("the certificate %s was read again", self._certificate)
+                _logger.info("the certificate %s was reloaded", self._certificate)
 
 
-def _renewal(options: Options) -> Renewal | None:
+def _certificate_reloader(options: ConsoleOptions) -> CertificateReloader | None:
     if options.certificate is None:
         return None
     try:
-        return Renewal(options.certificate, options.key)
+        return CertificateReloader(options.certificate, options.key)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         text = f"--https-cert {options.certificate}: it cannot be used: {error}; give PEM files"
         raise CommandError(text, Exit.USAGE) from error
 
 
-def _end_with_parent(server: uvicorn.Server) -> None:
-    """Whoever has passed the socket holds the other end of standard input for as long as it lives."""
+def _exit_with_parent(server: uvicorn.Server) -> None:
+    """Stop the server when standard input closes, which happens when the parent process exits."""
     while os.read(sys.stdin.fileno(), 4096):
         pass
     server.should_exit = True
 
 
 @dataclass(frozen=True)
-class Place:
+class ListenAddress:
     """An address to listen on. An empty host means all interfaces, with IPv4 and IPv6."""
 
     host: str
@@ -175,11 +168,11 @@ class Place:
 
     @property
     def private(self) -> bool:
-        """Whether only this machine can reach it."""
+        """Whether only this machine can reach the address."""
         return self.host not in ALL and ipaddress.ip_address(self.host.partition("%")[0]).is_loopback
 
     def listen(self) -> list[socket.socket]:
-        """Begin to listen. Raises CommandError."""
+        """Open the listening sockets. Raises CommandError."""
         try:
             opened = trio.run(open_listeners, self.host, self.port)
             return [socket.socket(fileno=each.socket.detach()) for each in opened]
@@ -190,40 +183,40 @@ class Place:
             raise CommandError(text) from error
 
 
-def place_of(address: str) -> Place:
-    """Read `HOST:PORT`, `:PORT` and `PORT`; port 0 is any free one. Raises CommandError."""
+def parse_listen_address(address: str) -> ListenAddress:
+    """Parse `HOST:PORT`, `:PORT` or `PORT`, where port 0 means any free port. Raises CommandError."""
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not port.isascii() or not port.isdecimal() or int(port) > 65535:
         raise CommandError(f"--listen {address!r}: write HOST:PORT, such as {DEFAULT_LISTEN}", Exit.USAGE)
     if host in ALL:
-        return Place("", int(port))
+        return ListenAddress("", int(port))
     if host == "localhost":
-        host = "127.0.0.1"  # it may have two addresses
+        host = "127.0.0.1"  # localhost may resolve to both an IPv4 and an IPv6 address
     try:
         *_, found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)[0]
     except OSError as error:
         raise CommandError(
             f"--listen {address}: {error.strerror or error}; check the name", Exit.USAGE
         ) from error
-    return Place(str(found[0]), int(port))
+    return ListenAddress(str(found[0]), int(port))
 
 
-def _place(options: Options) -> Place:
-    """Where the console listens, or will."""
+def _listen_address(options: ConsoleOptions) -> ListenAddress:
+    """Return the address from `--listen`, or that of the inherited socket."""
     if options.descriptor is None:
-        return place_of(options.listen)
+        return parse_listen_address(options.listen)
     with socket.socket(fileno=os.dup(options.descriptor)) as given:
-        return Place(*given.getsockname()[:2])
+        return ListenAddress(*given.getsockname()[:2])
 
 
-def login_of(options: Options, place: Place) -> Login | None:
-    """The login that protects the console. Raises CommandError where one is needed and missing."""
+def login_of(options: ConsoleOptions, place: ListenAddress) -> Authenticator | None:
+    """Return the password authenticator, if any. Raises CommandError if a required login is missing."""
     if options.auth_file is not None and options.user_header:
         raise CommandError("--auth-file and --user-header are two ways to log in; choose one", Exit.USAGE)
     if options.auth_file is not None:
         try:
-            return Login(options.auth_file, place.port)
+            return Authenticator(options.auth_file, place.port)
         except TokenFileError as error:
             raise CommandError(f"--auth-file: {error}", Exit.USAGE) from error
     if not options.user_header and not place.private:
@@ -237,7 +230,7 @@ def login_of(options: Options, place: Place) -> Login | None:
 
 
 def url_of(listener: socket.socket, *, secure: bool = False) -> str:
-    """Where a browser finds the console."""
+    """Return the URL at which a browser reaches the console."""
     host, port = listener.getsockname()[:2]
     if ipaddress.ip_address(host.partition("%")[0]).is_unspecified:
         host = socket.gethostname()

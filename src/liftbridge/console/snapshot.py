@@ -1,7 +1,7 @@
-"""One look at the cluster: what the pages show, made once for all browsers.
+"""Takes a snapshot of the cluster, which all pages and all browsers share.
 
-Servers of the first version and the original server tell less, and a policy may forbid some calls. What
-nobody tells is None, and `missing` says why.
+The first release and the original Go server report less, and a policy may deny some calls. Unavailable values
+are None, and `missing` gives the reasons.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from liftbridge.client import (
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 
 NO_LEADER = Problem("no_leader", "no server leads it", "start the servers that have its replicas")
-NOTHING = PartitionContents()
+UNKNOWN_CONTENTS = PartitionContents()
 
 
 @dataclass(frozen=True, slots=True)
 class StreamSummary:
-    """A stream in one row. Sums are None when a leader could not be asked."""
+    """One stream's row in the stream list. A total is None if some leader could not be queried."""
 
     name: str
     subject: str
@@ -41,40 +41,40 @@ class StreamSummary:
     created: int
     """In ns since the epoch."""
     internal: bool
-    """It is one of the server's own."""
+    """Whether this is one of the server's internal streams."""
     partitions: int
     messages: int | None
     size: int | None
     """Bytes on the disks of the leaders."""
     rate_in: float
-    """Messages per second since the look before; in the first one, on average over the last minute or two."""
+    """Messages per second since the previous poll. The first poll uses the servers' recent average."""
     rate_out: float | None
     newest: int | None
-    """When the newest message was stored, in ns; 0 without messages."""
+    """The time of the newest message in ns, or 0 if there are no messages."""
     replicas: int
     in_sync: int
     """The smallest number of in-sync replicas of a partition."""
     lagging: int
-    """Partitions that lack an in-sync replica."""
+    """The number of under-replicated partitions."""
     offline: int
-    """Partitions that cannot store or be read."""
+    """The number of partitions that cannot store messages or cannot be read."""
     paused: int
     readonly: int
     problem: Problem | None
-    """The worst one."""
+    """The most severe problem of any partition."""
     settings: StreamSettings | None
     mirror: MirrorInfo | None = None
     mirror_lag: int | None = None
 
     @property
     def known_rate_in(self) -> float | None:
-        """`rate_in`, but None when no leader has told what the stream has."""
+        """`rate_in`, or None if no leader has reported the stream's contents."""
         return None if self.newest is None else self.rate_in
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
-    """What one look has found."""
+class ClusterSnapshot:
+    """The state of the cluster as found by one poll."""
 
     time: float
     """In seconds since the epoch."""
@@ -84,33 +84,29 @@ class Snapshot:
     described: Mapping[str, StreamDescription]
     streams: Mapping[str, StreamSummary]
     rates: Mapping[tuple[str, int], float]
-    """Messages per second of the partitions that grow."""
+    """Messages per second for each partition that is receiving messages."""
     missing: tuple[str, ...] = ()
-    """Why something is not known."""
+    """The reasons why some values are unknown."""
     disks: Mapping[str, int] = field(default_factory=dict)
-    """Bytes of messages by server: replicas are as large as their leader."""
+    """Stored bytes by server, assuming that each replica is as large as its leader's log."""
     partial: bool = False
-    """Only the servers have been asked for yet, and not the streams."""
+    """Whether the snapshot covers only the servers, and not yet the streams."""
 
     @property
     def users_streams(self) -> list[StreamSummary]:
-        """All streams except those that the servers keep for themselves."""
+        """All streams except the server's internal ones."""
         return [row for row in self.streams.values() if not row.internal]
 
     def contents(self, stream: str, partition: int) -> PartitionContents:
-        """What a partition has stored, as far as that is known."""
+        """Return a partition's contents, or a placeholder if they are unknown."""
         found = self.described.get(stream)
-        return NOTHING if found is None else found.partitions.get(partition, NOTHING)
+        return UNKNOWN_CONTENTS if found is None else found.partitions.get(partition, UNKNOWN_CONTENTS)
 
 
-async def glance(client: lc.Client) -> Snapshot | None:
-    """Ask only for the servers and what is wrong, which is quick with any number of partitions.
+async def take_partial_snapshot(client: lc.Client) -> ClusterSnapshot | None:
+    """Fetch only the cluster status, which is fast with any number of partitions.
 
-    Returns:
-        None if the servers may not or cannot tell.
-
-    Raises:
-        LiftbridgeError: no server answers.
+    Returns None if the call is unsupported or denied. Raises LiftbridgeError if no server responds.
     """
     begun = time.perf_counter()
     try:
@@ -118,11 +114,11 @@ async def glance(client: lc.Client) -> Snapshot | None:
     except (lc.UnsupportedError, lc.PermissionDeniedError):
         return None
     took = time.perf_counter() - begun
-    return Snapshot(time.time(), took, status, Metadata({}, {}), {}, {}, {}, partial=True)
+    return ClusterSnapshot(time.time(), took, status, Metadata({}, {}), {}, {}, {}, partial=True)
 
 
-async def look(client: lc.Client, before: Snapshot | None) -> Snapshot:
-    """Ask the cluster for everything that the pages show. Raises LiftbridgeError when no server answers."""
+async def take_snapshot(client: lc.Client, before: ClusterSnapshot | None) -> ClusterSnapshot:
+    """Fetch everything that the pages show. Raises LiftbridgeError if no server responds."""
     begun = time.perf_counter()
     metadata = await client.metadata()
     answers: dict[str, Any] = {}
@@ -149,14 +145,14 @@ async def look(client: lc.Client, before: Snapshot | None) -> Snapshot:
     if before is None or before.partial:
         rates = dict(_averages(described))
     else:
-        rates = dict(_growing(described, before, max(now - before.time, 0.001)))
+        rates = dict(_rates_since(described, before, max(now - before.time, 0.001)))
     streams = {
         name: summary_of(info, described.get(name), rates) for name, info in sorted(metadata.streams.items())
     }
     took = time.perf_counter() - begun
     disks = _disks(metadata, described)
     status = answers.get("status")
-    return Snapshot(now, took, status, metadata, described, streams, rates, tuple(missing), disks)
+    return ClusterSnapshot(now, took, status, metadata, described, streams, rates, tuple(missing), disks)
 
 
 def _disks(metadata: Metadata, described: Mapping[str, StreamDescription]) -> dict[str, int]:
@@ -172,23 +168,23 @@ def _disks(metadata: Metadata, described: Mapping[str, StreamDescription]) -> di
 
 
 def _averages(described: Mapping[str, StreamDescription]) -> Iterable[tuple[tuple[str, int], float]]:
-    """What the servers have measured themselves, over a minute or two."""
+    """Yield the message rates that the servers have measured over the last minute or two."""
     for name, stream in described.items():
         for number, partition in stream.partitions.items():
             if partition.messages_in:
                 yield (name, number), partition.messages_in
 
 
-def _growing(
-    described: Mapping[str, StreamDescription], before: Snapshot, elapsed: float
+def _rates_since(
+    described: Mapping[str, StreamDescription], before: ClusterSnapshot, elapsed: float
 ) -> Iterable[tuple[tuple[str, int], float]]:
-    """The partitions that have got messages since the look before, and how many per second."""
+    """Yield the message rate of each partition that has grown since the previous snapshot."""
     for name, stream in described.items():
         then = before.described.get(name)
         if then is None:
             continue
         for number, partition in stream.partitions.items():
-            old = then.partitions.get(number, NOTHING)
+            old = then.partitions.get(number, UNKNOWN_CONTENTS)
             same = old.next_offset >= 0 and old.stream_id == partition.stream_id
             if same and partition.next_offset > old.next_offset:
                 yield (name, number), (partition.next_offset - old.next_offset) / elapsed
@@ -197,10 +193,10 @@ def _growing(
 def summary_of(
     info: StreamInfo, described: StreamDescription | None, rates: Mapping[tuple[str, int], float]
 ) -> StreamSummary:
-    """Put a stream into one row."""
+    """Summarise a stream's partitions in one row."""
     partitions = list(info.partitions.values())
     found = {} if described is None else described.partitions
-    contents = [found.get(partition.id, NOTHING) for partition in partitions]
+    contents = [found.get(partition.id, UNKNOWN_CONTENTS) for partition in partitions]
     problems = [problem_of(*pair) for pair in zip(partitions, contents, strict=True)]
     failing = [
         problem for problem in problems if problem is not None and not (problem.stores and problem.reads)
@@ -232,7 +228,7 @@ def summary_of(
 
 
 def problem_of(partition: PartitionInfo, contents: PartitionContents) -> Problem | None:
-    """What is wrong with a partition. A paused one needs no leader."""
+    """Return a partition's problem, if any. Having no leader is not a problem while it is paused."""
     if contents.problem is None and not partition.leader and not partition.paused:
         return NO_LEADER
     return contents.problem

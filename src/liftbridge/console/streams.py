@@ -1,23 +1,25 @@
-"""The list of streams, and one stream with its partitions and settings. Both are cut into pages here, because
-a cluster may have 100,000 partitions.
+"""The stream list and the stream page. Both are paginated here, because a cluster may have
+100,000 partitions.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterable
 from datetime import timedelta
 from typing import Any
 
 from liftbridge import client as lc
-from liftbridge.cli.streams.contents import partition_of, problem_document
-from liftbridge.cli.streams.partition_fields import FIELDS, Field
-from liftbridge.cli.streams.settings import duration_text
+from liftbridge.admin.streams.contents import partition_of, problem_document
+from liftbridge.admin.streams.partition_fields import FIELDS, PartitionField
+from liftbridge.admin.streams.readers import summary_of
 from liftbridge.client import PartitionInfo, StreamDescription, StreamSettings
-from liftbridge.console.answers import RefusedError, milliseconds
 from liftbridge.console.arguments import choices_of, setting_flag
-from liftbridge.console.snapshot import Snapshot, StreamSummary, problem_of
-from liftbridge.console.watch import Watch
+from liftbridge.console.poller import ClusterPoller
+from liftbridge.console.responses import ApiError, milliseconds
+from liftbridge.console.snapshot import ClusterSnapshot, StreamSummary, problem_of
 from liftbridge.protocol.stream_settings import FORM, SETTINGS, Setting
+from liftbridge.util.formatting import duration_text
 
 _ORDERS: dict[str, Callable[[StreamSummary], Any]] = {
     "name": lambda row: row.name,
@@ -29,9 +31,12 @@ _ORDERS: dict[str, Callable[[StreamSummary], Any]] = {
     "newest": lambda row: row.newest or 0,
 }
 ORDERS = tuple(_ORDERS)
-MOST_PARTITIONS = 500
-"""In a question of `Oldest`, unless a single stream has more. The page asks again soon, for the next ones."""
+MAX_PARTITIONS_PER_REQUEST = 500
+"""The partition limit of one `OldestMessageTimes` request, unless a single stream has more."""
 _COLUMNS = [field for field in FIELDS if field.page]
+_READERS_INTERVAL_FACTOR = (
+    10  # the readers page polls at this multiple of the time that its last request took
+)
 
 
 def row_document(row: StreamSummary) -> dict[str, object]:
@@ -59,20 +64,15 @@ def row_document(row: StreamSummary) -> dict[str, object]:
 
 
 def list_document(
-    snapshot: Snapshot, *, search: str, order: str, down: bool, internal: bool, first: int, count: int
+    snapshot: ClusterSnapshot, *, search: str, order: str, down: bool, internal: bool, first: int, count: int
 ) -> dict[str, Any]:
-    """A part of the list.
+    """Return a page of the stream list.
 
-    Args:
-        snapshot: what was seen last.
-        search: words that all have to be in the name or the subject, in any case.
-        order: one of `ORDERS`.
-        down: the greatest first.
-        internal: the server's own streams, too.
-        first, count: which rows.
+    Every word of `search` must occur in a stream's name or subject, ignoring case. `order` is one of
+    `ORDERS`, `down` sorts in descending order, and `internal` includes the server's internal streams.
     """
     if order not in _ORDERS:
-        raise RefusedError(400, f"streams have no order {order[:40]!r}; there are {', '.join(ORDERS)}")
+        raise ApiError(400, f"streams have no order {order[:40]!r}; there are {', '.join(ORDERS)}")
     words = search.lower().split()
     found = [
         row
@@ -90,22 +90,24 @@ def list_document(
     }
 
 
-class Oldest:
-    """When the oldest messages of streams were stored, for the streams that a page shows.
+class OldestMessageTimes:
+    """A cache of the time of each displayed stream's oldest message.
 
-    A server has to read a log for each of these times. So it is asked only for what somebody looks at, for
-    some partitions at a time, and again only after a partition has lost its oldest message.
+    A server must read a log to find such a time. Times are therefore requested only for visible streams, for
+    a limited number of partitions at once, and again only after a partition's oldest message has changed.
     """
 
-    def __init__(self, watch: Watch) -> None:
-        self._watch = watch
+    def __init__(self, poller: ClusterPoller) -> None:
+        self._poller = poller
         self._times: dict[str, tuple[int, int | None]] = {}
-        """For each stream which messages were the oldest, and when the first of them was stored."""
+        """For each stream, a fingerprint of its partitions' first offsets, and the time of its
+        oldest message.
+        """
 
-    async def add(self, snapshot: Snapshot, rows: Collection[dict[str, Any]]) -> None:
-        """Add the time to the documents of streams; None where it is not known yet."""
+    async def add(self, snapshot: ClusterSnapshot, rows: Collection[dict[str, Any]]) -> None:
+        """Add the field `oldest` to each stream row. It is None while the time is not known yet."""
         now = {
-            name: _state(found)
+            name: _log_start_fingerprint(found)
             for name in (str(row["name"]) for row in rows)
             if (found := snapshot.described.get(name)) is not None
         }
@@ -114,28 +116,28 @@ class Oldest:
         for name, state in now.items():
             if self._times.get(name, (None,))[0] != state:
                 partitions += len(snapshot.described[name].partitions)
-                if wanted and partitions > MOST_PARTITIONS:
+                if wanted and partitions > MAX_PARTITIONS_PER_REQUEST:
                     break
                 wanted.append(name)
-        if wanted and self._watch.fault is None:
+        if wanted and self._poller.fault is None:
             await self._ask(wanted)
         for row in rows:
             row["oldest"] = milliseconds(self._times.get(str(row["name"]), (0, None))[1])
 
     async def _ask(self, names: list[str]) -> None:
         try:
-            found = await self._watch.client.cluster.streams(names)
+            found = await self._poller.client.cluster.streams(names)
         except lc.LiftbridgeError:
-            return  # the next look at the cluster says why
-        known = {} if self._watch.snapshot is None else self._watch.snapshot.streams
+            return  # the next poll reports the error
+        known = {} if self._poller.snapshot is None else self._poller.snapshot.streams
         self._times = {name: each for name, each in self._times.items() if name in known}
         for name, stream in found.items():
             times = [each.oldest_time for each in stream.partitions.values()]
-            self._times[name] = _state(stream), min(filter(None, times), default=None)
+            self._times[name] = _log_start_fingerprint(stream), min(filter(None, times), default=None)
 
 
-def _state(stream: StreamDescription) -> int:
-    """The same for as long as all partitions keep their oldest message."""
+def _log_start_fingerprint(stream: StreamDescription) -> int:
+    """Return a hash that changes whenever the oldest message of any partition changes."""
     return hash(
         tuple(
             (number, each.stream_id, each.first_offset, each.stored == 0)
@@ -145,30 +147,30 @@ def _state(stream: StreamDescription) -> int:
 
 
 def partition_documents(
-    snapshot: Snapshot, name: str, *, troubled: bool, first: int, count: int
+    snapshot: ClusterSnapshot, name: str, *, troubled: bool, first: int, count: int
 ) -> dict[str, object]:
-    """Some partitions of a stream; with `troubled` only those with something special."""
+    """Return a page of a stream's partitions; with `troubled`, only unhealthy, paused or read-only ones."""
     info = snapshot.metadata.streams[name]
     every = [info.partitions[number] for number in sorted(info.partitions)]
     if troubled:
-        every = [each for each in every if _special(snapshot, name, each)]
+        every = [each for each in every if _needs_attention(snapshot, name, each)]
     rows = [_partition_document(snapshot, name, each) for each in every[first : first + count]]
     columns = [{"title": field.page, "kind": field.kind} for field in _columns(snapshot, name)]
     return {"found": len(every), "first": first, "columns": columns, "rows": rows}
 
 
-def _columns(snapshot: Snapshot, name: str) -> list[Field]:
+def _columns(snapshot: ClusterSnapshot, name: str) -> list[PartitionField]:
     is_mirror = snapshot.metadata.streams[name].mirror is not None
     return [field for field in _COLUMNS if is_mirror or field.name != "mirror_lag"]
 
 
-def _special(snapshot: Snapshot, name: str, partition: PartitionInfo) -> bool:
+def _needs_attention(snapshot: ClusterSnapshot, name: str, partition: PartitionInfo) -> bool:
     lacking = len(partition.isr) < len(partition.replicas)
     problem = problem_of(partition, snapshot.contents(name, partition.id))
     return lacking or partition.paused or partition.readonly or problem is not None
 
 
-def _partition_document(snapshot: Snapshot, name: str, partition: PartitionInfo) -> dict[str, object]:
+def _partition_document(snapshot: ClusterSnapshot, name: str, partition: PartitionInfo) -> dict[str, object]:
     contents = snapshot.contents(name, partition.id)
     problem = problem_of(partition, contents)
     told = contents.next_offset >= 0
@@ -195,7 +197,7 @@ def _partition_document(snapshot: Snapshot, name: str, partition: PartitionInfo)
 
 
 def form_documents() -> list[dict[str, object]]:
-    """The settings that the form of a stream has, and how it asks for them."""
+    """Describe the fields of the stream settings form."""
     return [
         SETTINGS[name]._asdict() | {"name": name, "choices": list(choices_of(SETTINGS[name]).items())}
         for name in FORM
@@ -203,7 +205,7 @@ def form_documents() -> list[dict[str, object]]:
 
 
 def settings_documents(settings: StreamSettings | None) -> list[dict[str, object]]:
-    """The settings in effect: those that the form has come first."""
+    """Return a stream's effective settings, starting with those in the form."""
     if settings is None:
         return []
     return [
@@ -214,7 +216,7 @@ def settings_documents(settings: StreamSettings | None) -> list[dict[str, object
 
 
 def _setting_document(setting: Setting, value: Any) -> dict[str, object]:
-    """A setting with its value, as the command line takes it and as people read it."""
+    """Describe a setting, with its value both in command-line syntax and as display text."""
     if isinstance(value, timedelta):
         text = duration_text(value)
     elif isinstance(value, bool):
@@ -231,7 +233,7 @@ def _setting_document(setting: Setting, value: Any) -> dict[str, object]:
 
 
 def retention_text(settings: StreamSettings | None) -> str | None:
-    """What a stream keeps, in a few words; None if that is not known."""
+    """Summarise a stream's retention in a few words, or return None if its settings are unknown."""
     if settings is None:
         return None
     parts = list(_limits(settings))
@@ -248,10 +250,24 @@ def _limits(settings: StreamSettings) -> Iterable[str]:
 
 
 def size_text(value: int) -> str:
-    """A size such as `512MiB` or `10GB`, exact to the byte."""
+    """Format a size exactly, in the unit that needs the fewest digits, such as `512MiB` or `10GB`."""
     forms = [str(value)]
     for base, suffix in ((1024, "iB"), (1000, "B")):
         for power, letter in enumerate("KMGT", 1):
             if value and value % base**power == 0:
                 forms.append(f"{value // base**power}{letter}{suffix}")
     return min(forms, key=lambda form: sum(each.isdigit() for each in form))
+
+
+async def readers_document(client: lc.Client, stream: str, first: int, count: int) -> dict[str, object]:
+    """Return a page of a stream's readers, and the reasons why the list may be incomplete."""
+    begun = time.monotonic()
+    found = await client.cluster.readers(stream)
+    readers = summary_of(found)
+    return {
+        "found": len(readers),
+        "first": first,
+        "rows": [each._asdict() for each in readers[first : first + count]],
+        "incomplete": found.incomplete,
+        "interval": (time.monotonic() - begun) * _READERS_INTERVAL_FACTOR * 1000,
+    }

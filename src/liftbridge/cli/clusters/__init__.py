@@ -1,1 +1,1 @@
-"""The command `cluster`."""
+"""The `cluster` command."""

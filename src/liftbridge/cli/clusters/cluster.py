@@ -1,13 +1,11 @@
-"""`liftbridge cluster`: commands for operators, which change the brokers of a cluster and the places of
-partitions.
+"""`liftbridge cluster`: operator commands that manage servers and the placement of partitions.
 
-The servers decide and act. A command states the desired result and prints what they plan. Long operations
-have only started when a command ends, and continue without it. `--wait` waits until they are finished, and
-interrupting it stops nothing else.
+A command only requests a change and prints the plan; the servers carry it out. Long operations continue after
+the command exits. `--wait` waits for them to finish, and interrupting the wait does not cancel them.
 
-Two actions can lose acked messages. An unclean election lists the partitions and the replicas that may lack
-messages, and asks for confirmation; without a terminal it needs `--yes`. A removal that would lose messages
-is refused with the list of the partitions, unless it has `--accept-loss`.
+Two actions can lose acked messages. An unclean election lists the affected partitions and asks for
+confirmation; without a terminal it needs `--yes`. A removal that would lose messages is refused unless
+`--accept-loss` is given.
 """
 
 from __future__ import annotations
@@ -18,15 +16,17 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.upgrade import describe_upgrade, upgrade_document
+from liftbridge.admin.values import check_text
 from liftbridge.cli.clusters import moves as cluster_moves
 from liftbridge.cli.clusters.status import brokers, hint_at_brokers, status_command, wait_until_done
-from liftbridge.cli.clusters.upgrade import add_upgrade
-from liftbridge.cli.common.deferred import lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, counted, note, plain
+from liftbridge.cli.common.output import CommandOutput, note
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import (
-    Parser,
-    add_call,
+    add_client_action,
     add_connection,
     add_partitions,
     completes,
@@ -34,50 +34,58 @@ from liftbridge.cli.common.session import (
     fail,
     run,
 )
-from liftbridge.cli.common.values import argument, check_text, whole
+from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
     from liftbridge.client import BrokerState, BrokerStatus, ElectedLeader, PartitionStatus
 
-_SHOWN = 10  # partitions that a sentence names
+_MAX_NAMED_PARTITIONS = 10
 
 
 def parser() -> argparse.ArgumentParser:
-    top = Parser(prog="liftbridge cluster", description="Look at the servers of a cluster and operate them.")
+    top = CommandParser(
+        prog="liftbridge cluster", description="Inspect and operate the servers of a cluster."
+    )
     actions = top.add_subparsers(metavar="ACTION", required=True)
 
-    status = actions.add_parser("status", help="tell whether all is well, and what is not")
-    status.add_argument("--wait", action="store_true", help="wait until all is well and nothing moves")
+    status = actions.add_parser("status", help="report whether the cluster is healthy, and list its problems")
+    status.add_argument(
+        "--wait", action="store_true", help="wait until the cluster is healthy and no partition is moving"
+    )
     status.set_defaults(run=status_command)
     add_connection(status)
-    add_call(actions.add_parser("brokers", help="list the servers"), brokers)
+    add_client_action(actions.add_parser("brokers", help="list the servers"), brokers)
 
-    drain = actions.add_parser("drain", help="have others lead what a server leads, before it is stopped")
+    drain = actions.add_parser("drain", help="move partition leadership off a server before stopping it")
     _add_broker(drain)
-    drain.add_argument("--end", action="store_true", help="it may lead again")
-    drain.add_argument("--wait", action="store_true", help="wait until it can be stopped")
-    add_call(drain, _drain)
+    drain.add_argument(
+        "--end", action="store_true", help="end the drain, so that the server may lead partitions again"
+    )
+    drain.add_argument("--wait", action="store_true", help="wait until the server can be stopped")
+    add_client_action(drain, _drain)
 
-    remove = actions.add_parser("remove", help="move what a server has to others, and forget it")
+    remove = actions.add_parser("remove", help="move a server's replicas to other servers and remove it")
     _add_broker(remove)
     choice = remove.add_mutually_exclusive_group()
-    choice.add_argument("--end", action="store_true", help="it stays after all; what has moved has moved")
     choice.add_argument(
-        "--accept-loss", action="store_true", help="give up the messages that no running server has"
+        "--end", action="store_true", help="cancel the removal; replicas that have moved are not moved back"
     )
-    remove.add_argument("--wait", action="store_true", help="wait until it is forgotten")
-    add_call(remove, _remove)
+    choice.add_argument(
+        "--accept-loss", action="store_true", help="accept the loss of messages that no running server has"
+    )
+    remove.add_argument("--wait", action="store_true", help="wait until the server is removed")
+    add_client_action(remove, _remove)
 
     rebalance = actions.add_parser("rebalance", help="spread partitions and leaders evenly")
-    rebalance.add_argument("--dry-run", action="store_true", help="print the plan, change nothing")
+    rebalance.add_argument("--dry-run", action="store_true", help="print the plan without changing anything")
     rebalance.add_argument(
-        "--end", action="store_true", help="begin no more moves; those that have begun go on"
+        "--end", action="store_true", help="start no further moves; moves in progress continue"
     )
-    add_call(rebalance, cluster_moves.rebalance)
+    add_client_action(rebalance, cluster_moves.rebalance)
 
-    elect = actions.add_parser("elect", help="have partitions led by their preferred leaders, or by another")
+    elect = actions.add_parser("elect", help="move leadership to the preferred leaders or to a given server")
     _add_elect(elect)
-    _add_placing(actions)
+    _add_placement_actions(actions)
     add_upgrade(actions)
     return top
 
@@ -86,60 +94,69 @@ def _add_elect(elect: argparse.ArgumentParser) -> None:
     completes(elect.add_argument("stream", nargs="?", help="name of the stream (default: all)"), "stream")
     add_partitions(elect)
     leader = elect.add_argument(
-        "--leader", metavar="SERVER", help="who is to lead from now on (default: the preferred one)"
+        "--leader", metavar="SERVER", help="the new leader (default: the preferred leader)"
     )
     completes(leader, "broker")
     elect.add_argument(
         "--unclean",
         action="store_true",
-        help="where nobody is left who has everything, let one lead who may lack acked messages",
+        help="if no replica with all acked messages is available, elect one that may lack some",
     )
-    elect.add_argument("--yes", "-y", action="store_true", help="do not ask what --unclean may lose")
+    elect.add_argument("--yes", "-y", action="store_true", help="do not ask for confirmation of --unclean")
     elect.set_defaults(run=_elect_command)
     add_connection(elect)
 
 
-def _add_placing(actions: argparse._SubParsersAction[Parser]) -> None:
-    reassign = actions.add_parser("reassign", help="place the replicas of partitions by hand")
+def _add_placement_actions(actions: argparse._SubParsersAction[CommandParser]) -> None:
+    reassign = actions.add_parser("reassign", help="assign the replicas of partitions manually")
     completes(reassign.add_argument("stream", nargs="?", help="name of the stream"), "stream")
     add_partitions(reassign)
     reassign.add_argument(
-        "--to", metavar="SERVER[,SERVER...]", type=_servers, help="who is to have them; the first one leads"
+        "--to",
+        metavar="SERVER[,SERVER...]",
+        type=_servers,
+        help="the servers to hold the replicas; the first becomes the leader",
     )
     file = reassign.add_argument(
-        "--file", metavar="FILE", help="moves as `rebalance --dry-run --json` prints them, - for a pipe"
+        "--file",
+        metavar="FILE",
+        help="read moves in the format of `rebalance --dry-run --json`; - is standard input",
     )
     completes(file, "file")
     reassign.set_defaults(run=cluster_moves.reassign_command)
     add_connection(reassign)
 
-    replicas = actions.add_parser("replicas", help="change how many replicas a stream has")
+    replicas = actions.add_parser("replicas", help="change the replication factor of a stream")
     completes(replicas.add_argument("stream", help="name of the stream"), "stream")
-    replicas.add_argument("count", type=whole(1), help="how many there are to be of each partition")
-    add_call(replicas, cluster_moves.replicas)
+    replicas.add_argument("count", type=integer(1), help="number of replicas of each partition")
+    add_client_action(replicas, cluster_moves.replicas)
 
-    partitions = actions.add_parser("partitions", help="give a stream more partitions")
+    partitions = actions.add_parser("partitions", help="add partitions to a stream")
     completes(partitions.add_argument("stream", help="name of the stream"), "stream")
-    partitions.add_argument("count", type=whole(1), help="how many there are to be in all")
-    add_call(partitions, cluster_moves.partitions)
+    partitions.add_argument("count", type=integer(1), help="new total number of partitions")
+    add_client_action(partitions, cluster_moves.partitions)
 
 
 def _add_broker(action: argparse.ArgumentParser) -> None:
-    broker = action.add_argument("broker", metavar="SERVER", type=argument(check_text), help="its id")
+    broker = action.add_argument(
+        "broker", metavar="SERVER", type=argument(check_text), help="id of the server"
+    )
     completes(broker, "broker")
 
 
 def _servers(text: str) -> tuple[str, ...]:
     names = tuple(name.strip() for name in text.split(","))
     if not all(names) or len(set(names)) < len(names):
-        raise argparse.ArgumentTypeError(f"{text!r} are no servers: write ids with commas, each once")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a list of servers: write distinct ids separated by commas"
+        )
     return names
 
 
-# -- servers that go -----------------------------------------------------------------------------------
+# -- draining and removing-----------------------------------------------------------------------------
 
 
-async def _drain(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _drain(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     broker, name = options.broker, plain(options.broker)
     with hint_at_brokers():
         await client.cluster.drain(broker, end=options.end)
@@ -147,13 +164,13 @@ async def _drain(options: argparse.Namespace, client: lc.Client, output: Output)
         output.result(f"{name} may lead again", {"broker": broker, "state": "active"})
         return
     if not options.wait:
-        text = f"{name} is draining: others lead what it leads, as far as they can"
+        text = f"{name} is draining: its partitions get other leaders where possible"
         output.result(text, {"broker": broker, "state": "draining"})
         return
-    alone = await _drained(client, broker)
+    alone = await _wait_until_drained(client, broker)
     if alone:
         output.line(
-            f"{name} can be stopped, but nobody else has a replica of {_named(alone)}: "
+            f"{name} can be stopped, but nobody else has a replica of {_partition_names(alone)}: "
             f"{'it has' if len(alone) == 1 else 'they have'} no leader meanwhile"
         )
     else:
@@ -162,19 +179,19 @@ async def _drain(options: argparse.Namespace, client: lc.Client, output: Output)
     output.document({"broker": broker, "state": "draining", "leads": left})
 
 
-def _named(partitions: Sequence[tuple[str, int]]) -> str:
-    """Partitions in a sentence, the first few of many."""
-    shown = [f"{plain(stream)}/{partition}" for stream, partition in partitions[:_SHOWN]]
+def _partition_names(partitions: Sequence[tuple[str, int]]) -> str:
+    """List partitions for use in a sentence, abbreviating a long list."""
+    shown = [f"{plain(stream)}/{partition}" for stream, partition in partitions[:_MAX_NAMED_PARTITIONS]]
     more = len(partitions) - len(shown)
     return ", ".join(shown) + (f" and {more} more" if more else "")
 
 
-async def _drained(client: lc.Client, broker: str) -> list[tuple[str, int]]:
-    """Wait until a server leads nothing that another could; returns what no other has a replica of."""
+async def _wait_until_drained(client: lc.Client, broker: str) -> list[tuple[str, int]]:
+    """Wait until a server leads only partitions that have no other replica, and return those partitions."""
     alone: list[tuple[str, int]] = []
 
-    async def look() -> int:
-        await _still(client, broker, lc.BrokerState.DRAINING)
+    async def poll() -> int:
+        await _broker_in_state(client, broker, lc.BrokerState.DRAINING)
         led = [
             (info.name, partition)
             for info in (await client.metadata()).streams.values()
@@ -184,20 +201,21 @@ async def _drained(client: lc.Client, broker: str) -> list[tuple[str, int]]:
         alone[:] = sorted((name, each.id) for name, each in led if set(each.replicas) == {broker})
         return len(led) - len(alone)
 
-    await wait_until_done(f"draining {plain(broker)}", look)
+    await wait_until_done(f"draining {plain(broker)}", poll)
     return alone
 
 
-async def _still(client: lc.Client, broker: str, state: BrokerState) -> BrokerStatus | None:
-    """A server while it is drained or removed, None when it is forgotten. Raises CommandError when it is not
-    any more: somebody has changed his mind."""
+async def _broker_in_state(client: lc.Client, broker: str, state: BrokerState) -> BrokerStatus | None:
+    """Return a server's status, or None once it is removed. Raises CommandError if it has left `state`."""
     found = (await client.cluster.status()).broker(broker)
     if found is not None and found.state not in (state, lc.BrokerState.FENCED):
-        raise CommandError(f"{broker} is {found.state.value} now, as somebody has ended that meanwhile")
+        raise CommandError(
+            f"{broker} is {found.state.value} now, because the operation was cancelled meanwhile"
+        )
     return found
 
 
-async def _remove(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _remove(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     broker, name = options.broker, plain(options.broker)
     with hint_at_brokers():
         given_up = await client.cluster.remove(broker, end=options.end, accept_loss=options.accept_loss)
@@ -211,27 +229,27 @@ async def _remove(options: argparse.Namespace, client: lc.Client, output: Output
         output.result(f"{name} stays", {"broker": broker, "state": "active"})
         return
     if not options.wait:
-        text = f"{name} is being removed; `liftbridge cluster status` tells how far that is"
+        text = f"{name} is being removed; `liftbridge cluster status` shows the progress"
         output.result(text, {"broker": broker, "state": "removing"})
         return
 
     reason = ""
 
-    async def look() -> int:
+    async def poll() -> int:
         nonlocal reason
-        found = await _still(client, broker, lc.BrokerState.REMOVING)
+        found = await _broker_in_state(client, broker, lc.BrokerState.REMOVING)
         if found is not None and found.hindrance != reason:
             reason = found.hindrance
             if reason:
                 note(f"{name} cannot be removed yet: {reason}")
         return 0 if found is None else max(1, found.replicas)
 
-    await wait_until_done(f"removing {name}", look)
+    await wait_until_done(f"removing {name}", poll)
     output.result(f"{name} is removed and can be stopped", {"broker": broker, "state": "removed"})
 
 
 async def _note_groups_ahead(client: lc.Client, elected: Sequence[ElectedLeader]) -> None:
-    """Name the groups whose positions lie beyond the end of partitions that have lost messages."""
+    """Warn about groups whose positions are beyond the end of partitions that have lost messages."""
     shortened = {(each.stream, each.partition) for each in elected if each.leader}
     if not shortened:
         return
@@ -260,19 +278,22 @@ def _elect_command(options: argparse.Namespace) -> int:
     if options.unclean:
         if options.stream is None:
             return fail(options, Exit.USAGE, "--unclean needs the name of a stream, as it may lose messages")
-        if not options.yes and (status := _agreed(options)) is not None:
+        if not options.yes and (status := _confirm_unclean_election(options)) is not None:
             return status
     return run(options, _elect, short=True)
 
 
-def _agreed(options: argparse.Namespace) -> int | None:
-    """Say what may be lost and ask; None to go on, else the exit status."""
+def _confirm_unclean_election(options: argparse.Namespace) -> int | None:
+    """Show what an unclean election may lose, and ask. Return None to proceed, or an exit status."""
     if options.json or not (sys.stdin.isatty() and sys.stderr.isatty()):
-        text = "--unclean may lose acked messages, and nobody can be asked here; --yes says that it may"
+        text = (
+            "--unclean may lose acked messages, and there is no terminal to confirm that; add --yes to "
+            "proceed"
+        )
         return fail(options, Exit.USAGE, text)
     leaderless: list[PartitionStatus] = []
 
-    async def look(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    async def poll(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         await client.stream(options.stream)
         leaderless.extend(
             partition
@@ -281,7 +302,7 @@ def _agreed(options: argparse.Namespace) -> int | None:
             if not options.partition or partition.partition in options.partition
         )
 
-    status = run(options, look, short=True)
+    status = run(options, poll, short=True)
     if status:
         return status
     if not leaderless:
@@ -294,13 +315,13 @@ def _agreed(options: argparse.Namespace) -> int | None:
             f"All acked messages are known to be on: {plain(complete)}.\n"
         )
     question = (
-        "Another leader may lack some of them. They are then lost, also when these servers come back.\n"
+        "Another leader may lack some of them. They are then lost, even if these servers come back.\n"
         "If one of them can be started, start it instead. Elect other leaders?"
     )
     return confirm(options, question, "changed")
 
 
-async def _elect(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _elect(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     with hint_at_brokers():
         found = await client.cluster.elect(
             options.stream or "", options.partition, leader=options.leader or "", unclean=options.unclean
@@ -315,10 +336,32 @@ async def _elect(options: argparse.Namespace, client: lc.Client, output: Output)
             }
         )
     rows = [(each.stream, each.partition, each.leader or "-", each.refusal or "elected") for each in found]
-    nothing = "Every partition is led by whom it should be already."
+    nothing = "Every partition already has the requested leader."
     output.table(("STREAM", "PARTITION", "LEADER", "RESULT"), rows, nothing)
     if options.unclean:
         await _note_groups_ahead(client, found)
     if refused := sum(bool(each.refusal) for each in found):
-        verb = "has" if refused == 1 else "have"
-        raise CommandError(f"{counted(refused, 'partition')} {verb} not got the leader that was wanted")
+        raise CommandError(f"{counted(refused, 'partition')} did not get the requested leader")
+
+
+def add_upgrade(actions: argparse._SubParsersAction[CommandParser]) -> None:
+    upgrade = actions.add_parser(
+        "upgrade", help="finish an upgrade, or hold it so that a rollback stays possible"
+    )
+    steps = upgrade.add_subparsers(metavar="ACTION", required=True)
+    add_client_action(
+        steps.add_parser("finish", help="enable the new features now; a rollback is then impossible"), _finish
+    )
+    add_client_action(steps.add_parser("hold", help="keep a rollback possible until `upgrade finish`"), _hold)
+
+
+async def _finish(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    output.document(upgrade_document(await client.cluster.finish_upgrade()))
+    output.line("The upgrade is finished: all features are on, and a rollback is not possible.")
+
+
+async def _hold(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    upgrade = await client.cluster.hold_upgrade()
+    output.document(upgrade_document(upgrade))
+    for line in describe_upgrade(upgrade):
+        output.line(line)

@@ -1,26 +1,24 @@
-"""`liftbridge cluster rebalance`, `reassign`, `replicas` and `partitions`: the places and numbers of
-replicas and partitions.
+"""The `cluster` actions that place partitions: `rebalance`, `reassign`, `replicas` and `partitions`.
 
-These commands only start the operation, because copying logs takes time. `liftbridge cluster status` shows
-the progress. `reassign --file` reads the output of `rebalance --dry-run --json`, so an operator can review a
-plan, change it, and carry it out.
+These commands only start the operation, because copying logs takes time; `liftbridge cluster status` shows
+the progress. `reassign --file` reads the output of `rebalance --dry-run --json`, so an operator can review
+and edit a plan before running it.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.move_file import read_moves
 from liftbridge.cli.clusters.status import hint_at_brokers
-from liftbridge.cli.common.deferred import lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, counted, note, plain
-from liftbridge.cli.common.session import ending, fail, run
-from liftbridge.util.user_text import TextError, decode
+from liftbridge.cli.common.output import CommandOutput, note
+from liftbridge.cli.common.session import fail, run, run_local
+from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
     from liftbridge.client import Move
@@ -28,10 +26,10 @@ if TYPE_CHECKING:
 _STILL_COUNT = "they count as replicas, and a partition that has no other copy cannot move"
 
 
-async def rebalance(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def rebalance(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     moves = await client.cluster.rebalance(dry_run=options.dry_run, end=options.end)
     if options.end:
-        output.result("No more moves begin; those that have begun go on.", {"rebalancing": False})
+        output.result("No further moves will start; moves in progress continue.", {"rebalancing": False})
         return
     down = await _note_servers_down(client, "partitions with a replica there do not move")
     _show_moves(
@@ -40,11 +38,11 @@ async def rebalance(options: argparse.Namespace, client: lc.Client, output: Outp
 
 
 async def _note_servers_down(client: lc.Client, effect: str) -> bool:
-    """Name the servers that are down and keep replicas, which no plan replaces. Returns whether any do."""
+    """Warn about servers that are down but still hold replicas, and return whether there are any."""
     try:
         status = await client.cluster.status()
     except lc.PermissionDeniedError:
-        return False  # the right to move partitions does not include the status
+        return False  # a client may be allowed to move partitions but not to read the status
     down = [each for each in status.brokers if each.state is lc.BrokerState.FENCED and each.replicas]
     for each in down:
         note(
@@ -57,15 +55,15 @@ async def _note_servers_down(client: lc.Client, effect: str) -> bool:
 def reassign_command(options: argparse.Namespace) -> int:
     by_hand = (options.stream, options.to)
     if (None in by_hand) if options.file is None else (by_hand != (None, None) or options.partition):
-        return fail(options, Exit.USAGE, "say either STREAM and --to, or --file")
+        return fail(options, Exit.USAGE, "give either STREAM and --to, or --file")
     moves: list[Move] = []
     if options.file is not None:
-        # Read before there is a connection, as a pipe may take its time.
-        status = ending(options, lambda: moves.extend(moves_in(options.file)))
+        # Read the file before connecting, because a slow pipe would block the connection's keepalives.
+        status = run_local(options, lambda: moves.extend(read_moves(options.file)))
         if status:
             return status
 
-    async def reassign(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    async def reassign(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         if options.file is None:
             known = (await client.stream(options.stream)).partitions
             wanted = options.partition or sorted(known)
@@ -78,47 +76,13 @@ def reassign_command(options: argparse.Namespace) -> int:
     return run(options, reassign, short=True)
 
 
-def moves_in(file: str) -> list[Move]:
-    """Moves out of a file, an object a line. Raises CommandError."""
-    name = "standard input" if file == "-" else file
-    try:
-        lines = decode(sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()).split("\n")
-    except OSError as error:
-        raise CommandError(f"{file}: {error.strerror}; check the path", Exit.USAGE) from error
-    except TextError as error:
-        raise CommandError(f"{name}: {error}", Exit.USAGE) from error
-    moves = []
-    for number, line in enumerate(lines, 1):
-        if line.strip():
-            try:
-                moves.append(_move_of(json.loads(line)))
-            except (ValueError, KeyError, TypeError, RecursionError) as error:
-                text = f"{name}, line {number}: this is no move; {_MOVE_FORM}"
-                raise CommandError(text, Exit.USAGE) from error
-    if not moves:
-        raise CommandError(f"{name}: there are no moves in it; {_MOVE_FORM}", Exit.USAGE)
-    return moves
-
-
-_MOVE_FORM = 'a line is {"stream": "orders", "partition": 0, "replicas": ["s1", "s2"]}'
-
-
-def _move_of(document: dict[str, object]) -> Move:
-    stream, partition, replicas = (document[key] for key in ("stream", "partition", "replicas"))
-    if not isinstance(stream, str) or type(partition) is not int or not isinstance(replicas, list):
-        raise TypeError
-    if not 0 <= partition < 1 << 31 or not replicas or not all(isinstance(each, str) for each in replicas):
-        raise ValueError
-    return lc.Move(stream, partition, tuple(replicas))
-
-
-async def replicas(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def replicas(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     moves = await client.cluster.set_replication_factor(options.stream, options.count)
     await _note_servers_down(client, _STILL_COUNT)
     _show_moves(output, moves, f"Every partition has {options.count} already.")
 
 
-def _show_moves(output: Output, moves: Sequence[Move], nothing: str, *, planned: bool = False) -> None:
+def _show_moves(output: CommandOutput, moves: Sequence[Move], nothing: str, *, planned: bool = False) -> None:
     for move in moves:
         output.document(
             {
@@ -138,12 +102,12 @@ def _show_moves(output: Output, moves: Sequence[Move], nothing: str, *, planned:
         if not moves:
             output.line(nothing)
         elif planned:
-            output.line(f"\n{count} would move; it begins without --dry-run.")
+            output.line(f"\n{count} would move; run without --dry-run to start.")
         else:
             output.line(f"\n{count} began to move; `liftbridge cluster status --wait` waits for the end.")
 
 
-async def partitions(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def partitions(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     await client.cluster.add_partitions(options.stream, options.count)
     output.result(
         f"stream {plain(options.stream)} has {counted(options.count, 'partition')}",

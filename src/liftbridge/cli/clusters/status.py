@@ -1,8 +1,8 @@
-"""`liftbridge cluster status` and `brokers`: the brokers, and the problems of the cluster.
+"""`liftbridge cluster status` and `brokers`: the servers of a cluster, and its problems.
 
-The first line and the exit status say whether somebody has to act. What an operator has requested, such as a
-drained broker or a reassignment, is shown and is no problem. Only problems are listed below, so a healthy
-cluster takes three lines, whatever its size.
+The first line and the exit status show whether an operator has to act. Operations that an operator requested,
+such as a drain or a reassignment, are shown but do not count as problems. Only partitions with problems are
+listed, so a healthy cluster of any size takes three lines.
 """
 
 from __future__ import annotations
@@ -13,47 +13,48 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.clusters.upgrade import describe_upgrade, describe_versions, upgrade_document
-from liftbridge.cli.common.deferred import anyio, lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, counted, listed, plain
+from liftbridge.admin.deferred import anyio, lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import listed, plain
+from liftbridge.admin.health import (
+    MESSAGE_PROBLEMS,
+    count_problems,
+    has_message_problem,
+    is_finished,
+    problems_of,
+    reasons,
+)
+from liftbridge.admin.streams.contents import problem_document
+from liftbridge.admin.upgrade import describe_upgrade, describe_versions, upgrade_document
+from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
-from liftbridge.cli.streams.contents import problem_document
+from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
 if TYPE_CHECKING:
     from liftbridge.client import BrokerStatus, ClusterStatus, PartitionStatus
 
-# Problems with some messages of a partition that works.
-_FLAWS = {
-    "log_damaged": "damaged messages",
-    "replicas_differ": "replicas that differ",
-    "ids_forgotten": "forgotten message ids",
-}
 
-# Problems that are over, or last as long as the load or a wrong clock. Nobody can wait for their end.
-_PAST = ("nats_gap", "ids_forgotten", "clock_skew")
-
-LOOK_SECONDS = 0.5
-"""Between two looks at something that is under way."""
+POLL_INTERVAL = 0.5
+"""Seconds between two checks of an operation in progress."""
 
 
 @contextmanager
 def hint_at_brokers() -> Iterator[None]:
-    """Say where the ids of servers are when there is no such server."""
+    """Add a hint on how to list server ids to a "server not found" error."""
     try:
         yield
     except lc.NotFoundError as error:
         if error.reason != lc.Reason.SERVER_NOT_FOUND:
             raise
-        text = f"{error.message}; `liftbridge cluster brokers` shows who there is"
+        text = f"{error.message}; `liftbridge cluster brokers` lists the servers"
         raise CommandError(text, Exit.NOT_FOUND) from error
 
 
 # -- brokers -------------------------------------------------------------------------------------------
 
 
-async def brokers(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def brokers(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     found = sorted((await client.cluster.status()).brokers, key=lambda broker: broker.id)
     for broker in found:
         output.document(_broker_document(broker))
@@ -100,112 +101,45 @@ def _broker_document(broker: BrokerStatus) -> dict[str, object]:
 
 
 def status_command(options: argparse.Namespace) -> int:
-    """Print the status of the cluster. The exit status says whether all is well."""
-    well = True
+    """Print the status of the cluster, and return an exit status that reflects its health."""
+    healthy = True
 
-    async def look(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-        nonlocal well
-        found = await (_wait_until_well(client) if options.wait else client.cluster.status())
+    async def poll(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+        nonlocal healthy
+        found = await (_wait_until_healthy(client) if options.wait else client.cluster.status())
         wrong = problems_of(found, past=not options.wait)
-        well = not wrong
+        healthy = not wrong
         _show(output, found, wrong)
 
-    return run(options, look, short=True) or (Exit.OK if well else Exit.NOT_WELL)
+    return run(options, poll, short=True) or (Exit.OK if healthy else Exit.UNHEALTHY)
 
 
-async def wait_until_done(label: str, look: Callable[[], Awaitable[int]]) -> None:
-    """Look again and again until nothing is left to do, with a bar on a terminal.
-
-    `look` tells how much there is left to do; what it raises ends the wait.
-    """
-    most = left = await look()
+async def wait_until_done(label: str, poll: Callable[[], Awaitable[int]]) -> None:
+    """Call `poll` until it returns 0, showing a progress bar. `poll` returns the amount of remaining work."""
+    most = left = await poll()
     with ProgressBar(most, label) as progress:
         while left:
             progress.update(most - left, most)
-            await anyio.sleep(LOOK_SECONDS)
-            left = await look()
+            await anyio.sleep(POLL_INTERVAL)
+            left = await poll()
             most = max(most, left)
 
 
-async def _wait_until_well(client: lc.Client) -> ClusterStatus:
-    """Wait until all is well and no operation is under way. Returns the status then."""
+async def _wait_until_healthy(client: lc.Client) -> ClusterStatus:
+    """Wait until the cluster is healthy and no operation is in progress, and return its status."""
     found = await client.cluster.status()
 
-    async def look() -> int:
+    async def poll() -> int:
         nonlocal found
         found = await client.cluster.status()
-        return 0 if is_finished(found) else max(1, _count_problems(found))
+        return 0 if is_finished(found) else max(1, count_problems(found))
 
-    await wait_until_done("waiting until all is well", look)
+    await wait_until_done("waiting until all is well", poll)
     return found
 
 
-def _count_problems(found: ClusterStatus) -> int:
-    fenced = sum(broker.state is lc.BrokerState.FENCED for broker in found.brokers)
-    sick = sum(_is_sick(broker, past=False) for broker in found.brokers)
-    return found.offline + found.failing + found.under_replicated + found.moving + fenced + sick
-
-
-def is_finished(found: ClusterStatus) -> bool:
-    """Whether all is well, and no operation is under way."""
-    removing = any(broker.state is lc.BrokerState.REMOVING for broker in found.brokers)
-    return not (problems_of(found, past=False) or found.moving or found.rebalancing or removing)
-
-
-def _is_sick(broker: BrokerStatus, *, past: bool) -> bool:
-    """Whether a server reports problems. `past`: also those for whose end nobody can wait."""
-    return any(past or problem.cause not in _PAST for problem in broker.problems)
-
-
-def problems_of(found: ClusterStatus, *, past: bool = True) -> list[str]:
-    """Return the problems of the cluster, each in a few words. Empty when all is well.
-
-    `past`: also those for whose end nobody can wait, such as messages that may be missing.
-    """
-    words = []
-    if not found.controller:
-        words.append("there is no controller")
-    if fenced := [broker.id for broker in found.brokers if broker.state is lc.BrokerState.FENCED]:
-        verb = "takes" if len(fenced) == 1 else "take"
-        words.append(f"{listed(fenced)} {verb} no part")
-    if sick := [broker.id for broker in found.brokers if _is_sick(broker, past=past)]:
-        words.append(f"{listed(sick)} {'reports' if len(sick) == 1 else 'report'} problems")
-    for count, one, many in (
-        (found.offline, "has no leader", "have no leader"),
-        (
-            found.failing,
-            "does not store messages or cannot be read",
-            "do not store messages or cannot be read",
-        ),
-        (found.under_min_isr, "commits nothing", "commit nothing"),
-        (found.under_replicated, "lacks a replica in sync", "lack a replica in sync"),
-    ):
-        if count:
-            words.append(f"{counted(count, 'partition')} {one if count == 1 else many}")
-    for cause, what in _FLAWS.items():
-        if cause in _PAST and not past:
-            continue
-        if count := sum(_has_flaw(partition, cause) for partition in found.troubled):
-            words.append(f"{counted(count, 'partition')} {'has' if count == 1 else 'have'} {what}")
-    # A restart of this cluster must not wait for another one.
-    stuck = {each.stream for each in found.troubled if any(map(_is_of_mirror, each.problems))}
-    if stuck and past:
-        words.append(f"{counted(len(stuck), 'mirror')} {'does' if len(stuck) == 1 else 'do'} not copy")
-    return words
-
-
-def _is_of_mirror(problem: lc.Problem) -> bool:
-    """Whether a problem says that a mirror does not copy."""
-    return problem.cause.startswith("mirror_")
-
-
-def _has_flaw(partition: PartitionStatus, cause: str) -> bool:
-    """Whether a replica that can be read has a problem with some messages."""
-    return any(problem.cause == cause and problem.reads for problem in partition.problems)
-
-
-def _under_way(found: ClusterStatus) -> Iterator[str]:
-    """Yield the operations that somebody has requested and that are not finished."""
+def _operations_in_progress(found: ClusterStatus) -> Iterator[str]:
+    """Yield a sentence for each requested operation that is still in progress."""
     for broker in found.brokers:
         name = plain(broker.id)
         if broker.state is lc.BrokerState.DRAINING:
@@ -217,12 +151,15 @@ def _under_way(found: ClusterStatus) -> Iterator[str]:
         verb = "is" if found.moving == 1 else "are"
         yield f"{counted(found.moving, 'partition')} {verb} moving."
     if found.rebalancing:
-        yield "Partitions are being spread evenly; `liftbridge cluster rebalance --end` begins no more moves."
+        yield (
+            "A rebalance is in progress; `liftbridge cluster rebalance --end` stops it from starting more "
+            "moves."
+        )
 
 
 def _versions(found: ClusterStatus) -> Iterator[str]:
     """Yield the versions of the servers, and the state of their upgrade."""
-    if found.upgrade is None:  # the answering server is too old to know
+    if found.upgrade is None:  # the responding server is too old to report upgrades
         behind = [broker.id for broker in found.brokers if broker.feature_level == found.feature_level]
         if len(behind) < len(found.brokers):
             yield f"An upgrade is under way: {listed(behind)} run an older version than others."
@@ -233,9 +170,9 @@ def _versions(found: ClusterStatus) -> Iterator[str]:
         yield from describe_upgrade(found.upgrade)
 
 
-def _show(output: Output, found: ClusterStatus, wrong: Sequence[str]) -> None:
+def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> None:
     if output.as_json:
-        output.document(_status_document(found, well=not wrong))
+        output.document(_status_document(found, healthy=not wrong))
         return
     size = ", ".join(
         (
@@ -253,7 +190,7 @@ def _show(output: Output, found: ClusterStatus, wrong: Sequence[str]) -> None:
         output.line(f"The check of the stored messages is at {100 * checked // stored}%.")
     for text in _problems_of_servers(found):
         output.line(text)
-    for text in (*_under_way(found), *_versions(found)):
+    for text in (*_operations_in_progress(found), *_versions(found)):
         output.line(text)
     if found.troubled:
         output.line("")
@@ -274,7 +211,7 @@ def _show(output: Output, found: ClusterStatus, wrong: Sequence[str]) -> None:
 
 
 def _problems_of_servers(found: ClusterStatus) -> Iterator[str]:
-    """What is wrong with servers as a whole; what several say is said once."""
+    """Yield a line for each server-wide problem, merging identical reports from several servers."""
     saying: dict[str, list[str]] = {}
     for broker in found.brokers:
         for problem in broker.problems:
@@ -285,14 +222,8 @@ def _problems_of_servers(found: ClusterStatus) -> Iterator[str]:
         yield f"{listed(servers)}: {plain(text)}."
 
 
-def reasons(partition: PartitionStatus) -> Iterator[str]:
-    """Why it is so, as the servers say, the leader first."""
-    for problem in sorted(partition.problems, key=lambda problem: problem.broker != partition.leader):
-        yield f"{problem.broker}: {problem}"
-
-
 def _states(partition: PartitionStatus) -> Iterator[str]:
-    """What is wrong with a partition, the worst first."""
+    """Yield a short phrase for each problem of a partition, the most severe first."""
     if not partition.leader:
         waits = f" until {' or '.join(partition.eligible)} is back" if partition.eligible else ""
         yield f"no leader{waits}"
@@ -304,14 +235,14 @@ def _states(partition: PartitionStatus) -> Iterator[str]:
         yield "stores nothing"
     if any(not problem.reads for problem in partition.problems if problem.broker == partition.leader):
         yield "cannot be read"
-    for cause, what in _FLAWS.items():
-        if _has_flaw(partition, cause):
+    for cause, what in MESSAGE_PROBLEMS.items():
+        if has_message_problem(partition, cause):
             yield what
     if partition.moving:
-        yield f"moving {_change(partition)}"
+        yield f"moving {_move_text(partition)}"
 
 
-def _change(partition: PartitionStatus) -> str:
+def _move_text(partition: PartitionStatus) -> str:
     words = []
     if partition.removing:
         words.append(f"from {','.join(partition.removing)}")
@@ -320,9 +251,9 @@ def _change(partition: PartitionStatus) -> str:
     return " ".join(words)
 
 
-def _status_document(found: ClusterStatus, *, well: bool) -> dict[str, object]:
+def _status_document(found: ClusterStatus, *, healthy: bool) -> dict[str, object]:
     return {
-        "well": well,
+        "well": healthy,
         "cluster": found.cluster_id,
         "controller": found.controller or None,
         "brokers": [_broker_document(broker) for broker in found.brokers],

@@ -1,1 +1,1 @@
-"""What all commands share: parsing, connecting, output and exit statuses."""
+"""Code shared by all commands: the argument parser, connection flags, output and error handling."""

@@ -1,52 +1,47 @@
-"""The output of commands: tables for people, tab-separated lines for pipes, JSON for programs.
+"""Command output: aligned tables on a terminal, tab-separated lines in a pipe, or JSON with `--json`.
 
-Others have chosen the text in messages and answers. So everything that is not printable is escaped, and no
-message can move the cursor, change the terminal, or look like two lines. JSON is ASCII. Only `--raw` of
-`liftbridge subscribe` writes bytes unchanged.
+Text in messages and responses is untrusted. Unprintable characters are therefore escaped, so that no message
+can move the cursor, reconfigure the terminal or pose as two lines. JSON output is ASCII. Bytes are written
+unchanged only on request, as with `liftbridge subscribe --raw`.
 
-All output is written immediately and in one piece, so it is complete up to that point, however the command
-ends.
+Output is unbuffered, so everything printed so far is complete however the command exits.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import select
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 
-from liftbridge.cli.common.deferred import anyio
-from liftbridge.cli.common.exits import CommandError
-from liftbridge.util.formatting import counted as counted
-from liftbridge.util.formatting import time_as_text as time_as_text
-from liftbridge.util.printable import printable
+from liftbridge.admin.deferred import anyio
+from liftbridge.admin.errors import CommandError
+from liftbridge.admin.formatting import as_json, plain
 
 _BOLD, _PLAIN = "\x1b[1m", "\x1b[0m"
-plain = printable
 
 
-class Output:
+class CommandOutput:
     """Standard output of a command."""
 
     def __init__(self, *, as_json: bool, descriptor: int = 1) -> None:
         self.as_json = as_json
         self._descriptor = descriptor
         self.terminal = os.isatty(descriptor)
-        # https://no-color.org: set and not empty, whatever the value.
+        # https://no-color.org: any non-empty value disables colour.
         self.color = self.terminal and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
     def write(self, data: bytes) -> None:
-        """Write all of it, waiting for the reader.
+        """Write all of `data`, blocking while the reader is slow.
 
-        Raises BrokenPipeError if there is none any more, and CommandError, for example because the disk is
-        full.
+        Raises BrokenPipeError if the reader has exited, and CommandError for other failures such as a
+        full disk.
         """
         view = memoryview(data)
         try:
             while view:
-                # Whoever started this command may share a non-blocking descriptor with it.
+                # The descriptor may have been inherited in non-blocking mode.
                 select.select([], [self._descriptor], [])
                 with suppress(BlockingIOError):
                     view = view[os.write(self._descriptor, view) :]
@@ -56,26 +51,26 @@ class Output:
             raise CommandError(f"standard output cannot be written: {error.strerror}") from error
 
     async def stream(self, data: bytes) -> None:
-        """`write` while everything else goes on; for what may be much."""
+        """Write `data` in a worker thread, so that a slow reader does not block the event loop."""
         await anyio.to_thread.run_sync(self.write, data, abandon_on_cancel=True)
 
     def line(self, text: str) -> None:
-        """A line for people; nothing with --json, where `document` says the same."""
+        """Print a line of text, unless --json was given."""
         if not self.as_json:
             self.write(f"{text}\n".encode(errors="backslashreplace"))
 
     def document(self, document: Mapping[str, object]) -> None:
-        """A JSON object in a line of its own; nothing without --json."""
+        """Print a JSON object on one line, if --json was given."""
         if self.as_json:
             self.write(as_json(document))
 
     def result(self, text: str, document: Mapping[str, object]) -> None:
-        """What a command has done: the line, or the object with --json."""
+        """Print a command's result: `document` with --json, and `text` otherwise."""
         self.line(text)
         self.document(document)
 
     def note(self, text: str) -> None:
-        """Something to know that is no result, on standard error; with --json an object, as an error is."""
+        """Print a notice on standard error, as a JSON object with --json."""
         if self.as_json:
             sys.stderr.write(as_json({"note": text}).decode())
             sys.stderr.flush()
@@ -83,8 +78,10 @@ class Output:
             note(text)
 
     def table(self, headings: Sequence[str], rows: Sequence[Sequence[object]], nothing: str = "") -> None:
-        """Rows: aligned below headings on a terminal, else separated by tabs and without headings. A terminal
-        shows `nothing`, if there is such a text, where there are no rows."""
+        """Print aligned rows with headings on a terminal, or tab-separated rows without headings in a pipe.
+
+        If there are no rows, a terminal shows the text `nothing` instead.
+        """
         if nothing and not rows and self.terminal:
             self.line(nothing)
         elif not self.as_json:
@@ -101,42 +98,16 @@ class Output:
         return "".join(f"{line}\n" for line in [self.bold(head), *lines])
 
     def bold(self, text: str) -> str:
-        """The text, bold where colours are wanted."""
         return f"{_BOLD}{text}{_PLAIN}" if self.color else text
 
 
 def note(text: str) -> None:
-    """Something to know that is no result, on standard error."""
+    """Print a notice on standard error."""
     print(f"liftbridge: {plain(text)}", file=sys.stderr, flush=True)
 
 
-def as_json(document: Mapping[str, object]) -> bytes:
-    """An object as a line."""
-    return json.dumps(document, separators=(", ", ": ")).encode() + b"\n"
-
-
-def bytes_as_text(data: bytes) -> str:
-    """Bytes for people: as UTF-8, what is none as an escape."""
-    return plain(data.decode(errors="backslashreplace"))
-
-
-def bytes_as_json(name: str, data: bytes) -> dict[str, str]:
-    """A field of a JSON object: the text, or, when it is no UTF-8, `<name>_base64`."""
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        import base64
-
-        return {f"{name}_base64": base64.b64encode(data).decode()}
-
-
-def listed(names: Sequence[str]) -> str:
-    shown = list(map(plain, names)) or ["nobody"]
-    return " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1])))
-
-
 def _are_numbers(cells: Sequence[object]) -> bool:
-    """Whether a column has numbers only, and `-` where there is none."""
+    """Return whether a column contains only numbers and `-` placeholders."""
     known = [str(cell) for cell in cells if cell != "-"]
     return bool(known) and all(cell.replace(".", "", 1).lstrip("-").isdecimal() for cell in known)
 
@@ -147,3 +118,29 @@ def _aligned(row: Sequence[str], widths: Sequence[int], numeric: Sequence[bool])
         for cell, width, right in zip(row, widths, numeric, strict=True)
     ]
     return "  ".join(cells).rstrip()
+
+
+class TerminalReporter:
+    """The `Reporter` for backups, restores and copies, which shows notes and progress on standard error."""
+
+    def __init__(self, write_note: Callable[[str], None] = note) -> None:
+        self._write_note = write_note
+
+    def note(self, text: str) -> None:
+        self._write_note(text)
+
+    @contextmanager
+    def progress(self, total: int, label: str) -> Iterator[Callable[[int], None]]:
+        from liftbridge.util.progress import ProgressBar
+
+        done = 0
+
+        def advance(count: int) -> None:
+            nonlocal done
+            done += count
+            bar.update(done)
+
+        with ProgressBar(
+            total, label, tell=lambda done, of: self.note(f"{done} of {of} messages are done")
+        ) as bar:
+            yield advance

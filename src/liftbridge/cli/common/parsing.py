@@ -1,12 +1,11 @@
-"""The parser of all commands: flags stand anywhere, a misspelt one gets a suggestion, and actions have short
-names.
+"""The argument parser of all commands. It accepts flags in any position and suggests misspelt ones.
 
-argparse gives an optional argument the value None as soon as a flag stands in front of it, so `publish NAME
---key K VALUE` fails. Therefore this parser sorts the command line first: flags with their values, then `--`,
-then the rest.
+argparse sets an optional positional argument to None as soon as a flag precedes it, so `publish NAME --key K
+VALUE` would fail. This parser therefore reorders the command line first: flags with their values, then `--`,
+then the positional arguments.
 
-Flags are never abbreviated, unless a parser was released so: an abbreviation in a script breaks with the
-next flag that is added.
+Flags cannot be abbreviated, except in commands that were released with abbreviations, because an abbreviation
+in a script can break when a flag is added.
 """
 
 from __future__ import annotations
@@ -15,51 +14,52 @@ import argparse
 import os
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 from liftbridge.util.printable import printable
 
 USAGE = 2
-"""The exit status for a wrong command line."""
+"""The exit status for an invalid command line."""
 
 SHORT_ACTIONS = {"list": "ls", "delete": "rm"}
-"""Short names that each command with such an action has."""
+"""Aliases that are added to every command with a `list` or `delete` action."""
 
 _NEGATIVE = re.compile(r"-[0-9]+")
+_T = TypeVar("_T")
 
 
-class Parser(argparse.ArgumentParser):
+class CommandParser(argparse.ArgumentParser):
     """An ArgumentParser for a command or an action."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         options.setdefault("allow_abbrev", False)
         formatter = options.get("formatter_class", argparse.HelpFormatter)
-        options["formatter_class"] = partial(formatter, width=_width())
+        options["formatter_class"] = partial(formatter, width=_help_width())
         super().__init__(*args, **options)
 
     def add_subparsers(self, **options: Any) -> Any:
-        """As argparse does; actions get their short names, too."""
-        options.setdefault("action", _Actions)
+        """Add subcommands, with the aliases in `SHORT_ACTIONS`."""
+        options.setdefault("action", _SubcommandsAction)
         return super().add_subparsers(**options)
 
     def parse_known_args(  # type: ignore[override]
         self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
     ) -> tuple[argparse.Namespace, list[str]]:
-        """As argparse does, with flags anywhere."""
+        """Parse the arguments, accepting flags before, between and after positional arguments."""
         given = sys.argv[1:] if args is None else list(args)
         if self._subparsers is None:
-            given = self._sorted(given)
+            given = self._flags_first(given)
         return super().parse_known_args(given, namespace)
 
     def error(self, message: str) -> NoReturn:
-        """Say what is wrong in one line, and end."""
+        """Print a one-line usage error and exit."""
         see = " See" if message.endswith("?") else "; see"
         self.exit(USAGE, f"{self.prog}: {printable(message)}{see} `{self.prog} --help`\n")
 
-    def _sorted(self, given: Sequence[str]) -> list[str]:
-        """The flags with their values, `--`, and everything else."""
+    def _flags_first(self, given: Sequence[str]) -> list[str]:
+        """Reorder the arguments: flags with their values, then `--`, then the positional arguments."""
         flags: list[str] = []
         others: list[str] = []
         words = iter(given)
@@ -68,18 +68,18 @@ class Parser(argparse.ArgumentParser):
                 others += words
             elif not self._is_flag(word):
                 others.append(word)
-            elif not self._wants_next(word):
+            elif not self._takes_next_word(word):
                 flags.append(word)
             else:
                 value = next(words, None)
                 if value is not None and word.startswith("--") and _NEGATIVE.fullmatch(value):
-                    flags.append(f"{word}={value}")  # argparse could take it for a flag
+                    flags.append(f"{word}={value}")  # argparse could mistake the value for a flag
                 else:
                     flags += [word] if value is None else [word, value]
         return [*flags, "--", *others] if others else flags
 
     def _is_flag(self, token: str) -> bool:
-        """Whether a word is a flag; ends with an error when it can only be a misspelt one."""
+        """Return whether `token` is a known flag. Exits with a usage error if it is an unknown flag."""
         if len(token) < 2 or not token.startswith("-"):
             return False
         if self._actions_of(token):
@@ -90,8 +90,8 @@ class Parser(argparse.ArgumentParser):
         likely = suggestion(name, self._option_string_actions)
         return self.error(f"there is no flag {name}" + (f"; did you mean {likely}?" if likely else ""))
 
-    def _wants_next(self, token: str) -> bool:
-        """Whether the next word is the value of a flag."""
+    def _takes_next_word(self, token: str) -> bool:
+        """Return whether the flag `token` takes the next word as its value."""
         if token.startswith("--"):
             (action, *_) = self._actions_of(token)
             return action.nargs != 0 and "=" not in token
@@ -102,7 +102,7 @@ class Parser(argparse.ArgumentParser):
         return False
 
     def _actions_of(self, token: str) -> list[argparse.Action]:
-        """What a word may be: one action, or several for an ambiguous abbreviation."""
+        """Return the argparse actions that match `token`; several for an ambiguous abbreviation."""
         known = self._option_string_actions
         name = token.partition("=")[0]
         if name in known:
@@ -115,8 +115,8 @@ class Parser(argparse.ArgumentParser):
 
 
 @cache
-def _width() -> int:
-    """The width of the help. argparse finds it with a module that takes long to import, at each flag."""
+def _help_width() -> int:
+    """Return the width of help texts. argparse's own lookup imports a slow module and runs for every flag."""
     columns = os.environ.get("COLUMNS", "")
     if columns.isdecimal() and int(columns):
         return int(columns) - 2
@@ -126,18 +126,41 @@ def _width() -> int:
         return 78
 
 
-class _Actions(argparse._SubParsersAction):  # type: ignore[type-arg]
+class _SubcommandsAction(argparse._SubParsersAction):  # type: ignore[type-arg]
     def add_parser(self, name: str, **options: Any) -> Any:
         parser = super().add_parser(name, **options)
         if name in SHORT_ACTIONS:
-            # Not as an alias of argparse, which would change the list of actions in the help.
+            # A real argparse alias would also appear in the help's list of actions.
             self._name_parser_map.setdefault(SHORT_ACTIONS[name], parser)
         return parser
 
 
 def suggestion(word: str, known: Iterable[str]) -> str:
-    """The known word that is most like this one; empty if none is like it."""
-    import difflib  # only a mistake needs it
+    """Return the word in `known` that is closest to `word`, or an empty string if none is close."""
+    import difflib  # imported late, since only errors need it
 
     found = difflib.get_close_matches(word, known, n=1)
     return found[0] if found else ""
+
+
+def integer(minimum: int, maximum: int = 2**31 - 1) -> Callable[[str], int]:
+    """Return an argparse type for an integer in a range. The default maximum is the API's int32 limit."""
+
+    def parsed(text: str) -> int:
+        if not re.fullmatch(r"-?[0-9]{1,19}", text) or not minimum <= int(text) <= maximum:
+            raise argparse.ArgumentTypeError(f"{text!r} is not an integer from {minimum} to {maximum}")
+        return int(text)
+
+    return parsed
+
+
+def argument(parse: Callable[[str], _T]) -> Callable[[str], _T]:
+    """Wrap `parse` as an argparse type that shows its ValueError, which argparse would hide."""
+
+    def parsed(text: str) -> _T:
+        try:
+            return parse(text)
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return parsed

@@ -1,9 +1,4 @@
-"""The common part of all commands that talk to a server: flags, the connection, and the exit.
-
-The address comes from flags, then from the environment, then from a context, and otherwise it is this
-machine. Each setting is searched separately, with one exception: if a server is given without a context, the
-current context is ignored, because its certificate is for other servers.
-"""
+"""Connection flags, and the wrappers that run a command and turn its errors into an exit status."""
 
 from __future__ import annotations
 
@@ -11,53 +6,53 @@ import argparse
 import gc
 import os
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
-from liftbridge.cli.common import context_file
-from liftbridge.cli.common.context_file import Context
-from liftbridge.cli.common.deferred import anyio, lc, trio
-from liftbridge.cli.common.exits import CommandError, Exit, ended_by, explain, unreadable
-from liftbridge.cli.common.output import Output, as_json, plain
-from liftbridge.cli.common.parsing import Parser as Parser  # every command takes it from here
-from liftbridge.cli.common.values import argument, seconds, whole
+from liftbridge.admin.connection import (
+    DEFAULT_SERVER,
+    DEFAULT_TIMEOUT,
+    ConnectionTarget,
+    check_addresses,
+    resolve_target,
+)
+from liftbridge.admin.context_file import ConnectionContext
+from liftbridge.admin.deferred import anyio, lc, trio
+from liftbridge.admin.errors import CommandError, Exit, contains_exception, explain
+from liftbridge.admin.formatting import as_json, plain
+from liftbridge.admin.values import seconds
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.util.user_text import composition_hint
 
 if TYPE_CHECKING:
-    import ssl
+    pass
 
-DEFAULT_SERVER = "127.0.0.1:9292"
-DEFAULT_TIMEOUT = 10.0
-PREFIX = "LIFTBRIDGE_CLIENT_"
-_METADATA_INTERVAL = 5.0  # somebody watches the output of `subscribe --all-partitions`
-_YES, _NO = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
+_METADATA_INTERVAL = 5.0  # seconds; short, so that `subscribe --all-partitions` notices new partitions
 
-Action: TypeAlias = "Callable[[argparse.Namespace, lc.Client, Output], Awaitable[None]]"
+ClientAction: TypeAlias = "Callable[[argparse.Namespace, lc.Client, CommandOutput], Awaitable[None]]"
 
 
 def completes(action: argparse.Action, kind: str) -> None:
-    """Tell the completion of shells what an argument takes: `file`, `stream`, `context` or `broker`."""
+    """Set what the shell completes for an argument: `file`, `stream`, `context` or `broker`."""
     action.completes = kind  # type: ignore[attr-defined]
 
 
 def add_json(parser: argparse.ArgumentParser) -> None:
-    """The flag that every command has."""
-    parser.add_argument("--json", action="store_true", help="print JSON, one object a line")
+    parser.add_argument("--json", action="store_true", help="print JSON, one object per line")
 
 
 def add_connection(parser: argparse.ArgumentParser) -> None:
-    """The flags of every command that talks to a server."""
+    """Add `--json` and the connection flags."""
     add_json(parser)
     group = parser.add_argument_group("connection")
-    completes(group.add_argument("--context", metavar="NAME", help="use this context"), "context")
+    completes(group.add_argument("--context", metavar="NAME", help="use this saved connection"), "context")
     add_connection_settings(group)
 
 
-def add_call(parser: argparse.ArgumentParser, action: Action) -> None:
-    """The flags of a command that makes a few calls to a server, and what it does there."""
+def add_client_action(parser: argparse.ArgumentParser, action: ClientAction) -> None:
+    """Add the connection flags, and run `action` as a short command (see `run`)."""
     add_connection(parser)
     parser.set_defaults(run=lambda options: run(options, action, short=True))
 
@@ -66,12 +61,16 @@ def add_partitions(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--partition",
         "-p",
-        type=whole(0),
+        type=integer(0),
         action="append",
         default=[],
         metavar="N",
-        help="only this one; may be repeated (default: all)",
+        help="select this partition; may be repeated (default: all)",
     )
+
+
+def add_yes(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--yes", "-y", action="store_true", help="do not ask for confirmation")
 
 
 SERVER_HELP = f"gRPC address of a server; may be repeated (default: {DEFAULT_SERVER})"
@@ -80,60 +79,40 @@ SERVER_HELP = f"gRPC address of a server; may be repeated (default: {DEFAULT_SER
 def add_connection_settings(
     group: argparse._ArgumentGroup, server: str = "--server", text: str = SERVER_HELP
 ) -> None:
-    """The flags that a context can hold. `server` is the one that names a server, and `text` explains it."""
+    """Add the flags that a context can store. `server` and `text` are the address flag and its help."""
     group.add_argument(server, dest="server", action="append", metavar="HOST:PORT", help=text)
     group.add_argument(
         "--tls",
         action=argparse.BooleanOptionalAction,
         default=None,
-        help="use TLS; implied by the files below",
+        help="use TLS; implied by the other --tls-* flags",
     )
     for flag, text in (
-        ("--tls-ca", "authorities that the server's certificate is verified against (default: the system's)"),
-        ("--tls-cert", "certificate of this client"),
-        ("--tls-key", "private key of that certificate"),
+        ("--tls-ca", "CA certificates for verifying the server (default: the system's)"),
+        ("--tls-cert", "client certificate"),
+        ("--tls-key", "private key of the client certificate"),
     ):
         completes(group.add_argument(flag, metavar="FILE", help=text), "file")
     file = group.add_argument(
-        "--token-file", metavar="FILE", help="file with the token of this client, which nobody else may read"
+        "--token-file", metavar="FILE", help="file with the client's token; must not be world-readable"
     )
     completes(file, "file")
     group.add_argument(
         "--timeout",
         type=argument(seconds),
         metavar="SECONDS",
-        help=f"how long a call may take (default: {DEFAULT_TIMEOUT:g})",
+        help=f"timeout of each request (default: {DEFAULT_TIMEOUT:g})",
     )
 
 
-@dataclass(frozen=True)
-class Target:
-    """Where to connect, all said and done."""
-
-    servers: tuple[str, ...]
-    tls: ssl.SSLContext | None
-    timeout: float
-    token: str | Path | None = field(default=None, repr=False)
-    """The token, or a file that has it and that is read again when it changes."""
-
-
-def _check_addresses(servers: Iterable[str]) -> None:
-    """Raise ValueError for the first address that is none."""
-    if servers:
-        from liftbridge.client._connections.connection import split_address
-
-        for server in servers:
-            split_address(server)
-
-
-def from_flags(options: argparse.Namespace) -> Context:
-    """The settings in the flags of `add_connection_settings`. Raises CommandError."""
+def from_flags(options: argparse.Namespace) -> ConnectionContext:
+    """Return the settings given by the flags of `add_connection_settings`. Raises CommandError."""
     servers = [item.strip() for given in options.server or () for item in given.split(",")]
     try:
-        _check_addresses(servers)
+        check_addresses(servers)
     except ValueError as error:
         raise CommandError(f"--server: {error}", Exit.USAGE) from None
-    return Context(
+    return ConnectionContext(
         tuple(servers),
         options.tls,
         options.tls_ca,
@@ -144,167 +123,62 @@ def from_flags(options: argparse.Namespace) -> Context:
     )
 
 
-def from_environment(environ: Mapping[str, str]) -> Context:
-    """The settings in the variables LIFTBRIDGE_CLIENT_...; empty ones are not set. Raises CommandError."""
-    from liftbridge.util.user_text import unwrapped
-
-    names = ("SERVER", "TLS", "TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN_FILE", "TIMEOUT")
-    value = {name: unwrapped(environ.get(PREFIX + name, "")) or None for name in names}
-    tls = (value["TLS"] or "").lower()
-    if tls and tls not in (*_YES, *_NO):
-        raise CommandError(f"{PREFIX}TLS is {value['TLS']!r}; set it to true or false", Exit.USAGE)
-    timeout = value["TIMEOUT"]
-    try:
-        servers = [item.strip() for item in (value["SERVER"] or "").split(",") if item.strip()]
-        _check_addresses(servers)
-        return Context(
-            tuple(servers),
-            tls in _YES if tls else None,
-            value["TLS_CA"],
-            value["TLS_CERT"],
-            value["TLS_KEY"],
-            seconds(timeout) if timeout else None,
-            value["TOKEN_FILE"],
-        )
-    except ValueError as error:
-        raise CommandError(
-            f"environment variables {PREFIX}SERVER, {PREFIX}TIMEOUT: {error}", Exit.USAGE
-        ) from None
+def target(options: argparse.Namespace, environ: Mapping[str, str]) -> ConnectionTarget:
+    """Resolve the connection of a command from its flags and the environment. Raises CommandError."""
+    return resolve_target(options.context, from_flags(options), environ)
 
 
-def chosen_context(options: argparse.Namespace, environ: Mapping[str, str]) -> str | None:
-    """The name of the context that a command uses, None for none. Raises CommandError."""
-    named: str | None = options.context or environ.get(PREFIX + "CONTEXT")
-    if named or options.server or environ.get(PREFIX + "SERVER"):
-        return named or None
-    return context_file.load(context_file.path(environ)).current
-
-
-def target(options: argparse.Namespace, environ: Mapping[str, str]) -> Target:
-    """Where a command connects to. Raises CommandError when that makes no sense."""
-    import ssl  # the help needs none
-
-    name = chosen_context(options, environ)
-    chosen = context_file.load(context_file.path(environ)).get(name) if name else Context()
-    for over in (from_environment(environ), from_flags(options)):
-        given = {key: value for key, value in vars(over).items() if value not in (None, ())}
-        chosen = replace(chosen, **given)
-    try:
-        _check_addresses(chosen.servers)
-    except ValueError as error:
-        raise CommandError(f"context {name!r}: {error}; save it anew", Exit.USAGE) from None
-    files = tuple(_path(file) for file in (chosen.ca, chosen.certificate, chosen.key))
-    ca, certificate, key = files
-    wanted = any(files) if chosen.tls is None else chosen.tls
-    try:
-        tls = lc.tls_context(ca=ca, certificate=certificate, key=key) if wanted else None
-    except ValueError as error:
-        raise CommandError(f"--tls-key: {error}", Exit.USAGE) from error
-    except ssl.SSLError as error:
-        shown = ", ".join(file for file in files if file)
-        reason = (error.reason or "no certificate or key in PEM form").lower().replace("_", " ")
-        text = f"{shown}: cannot be used for TLS ({reason}); give PEM files, and the certificate's own key"
-        raise CommandError(text, Exit.USAGE) from error
-    except OSError as error:
-        missing = next((file for file in files if file and not os.access(file, os.R_OK)), "a file of TLS")
-        raise unreadable(missing, error) from error
-    token = _token(options, _path(chosen.token_file), environ)
-    return Target(chosen.servers or (DEFAULT_SERVER,), tls, chosen.timeout or DEFAULT_TIMEOUT, token)
-
-
-def _token(options: argparse.Namespace, file: str | None, environ: Mapping[str, str]) -> str | Path | None:
-    """The token of the client, from the file that a flag names, else from the environment, else from the file
-    of the environment or the context. Raises CommandError, without the token."""
-    from liftbridge.client._connections.credentials import read_token
-    from liftbridge.protocol.credentials import credentials_in
-
-    variable = PREFIX + "TOKEN"
-    given = None if options.token_file else environ.get(variable)
-    where = variable if given else str(file)
-    try:
-        if given:
-            return credentials_in(os.fsencode(given))
-        if file is not None:
-            _check_private(Path(file))
-            read_token(Path(file))
-    except OSError as error:
-        raise unreadable(where, error) from error
-    except ValueError as error:
-        raise CommandError(f"{where}: {error}", Exit.USAGE) from None
-    return None if file is None else Path(file)
-
-
-def _check_private(path: Path) -> None:
-    """Only the owner of a file and their group may read it. Raises OSError, ValueError."""
-    if path.stat().st_mode & 0o007:
-        raise ValueError(f"everybody on this machine may use it; `chmod 600 {path}` keeps it private")
-
-
-def _path(file: str | None) -> str | None:
-    """A file that a flag, a variable or a context names. Raises CommandError."""
-    from liftbridge.util.user_text import path_in
-
-    try:
-        return file and str(path_in(file))
-    except ValueError as error:
-        raise CommandError(f"{file}: {error}", Exit.USAGE) from None
-
-
-def connect(options: argparse.Namespace, *, outlast: bool = False) -> AbstractAsyncContextManager[lc.Client]:
-    """Connect to the servers of a command. `outlast` is as in `run`. Raises CommandError."""
-    where = target(options, os.environ)
-    settings = lc.Options(
-        timeout=where.timeout, ack_timeout=where.timeout, metadata_interval=_METADATA_INTERVAL
-    )
-    settings = replace(settings, connect_timeout=min(settings.connect_timeout, where.timeout))
-    if outlast:
-        settings = replace(settings, retry_timeout=float("inf"))
-    return lc.connect(*where.servers, tls=where.tls, token=where.token, options=settings, fail_fast=True)
+def connect(
+    options: argparse.Namespace, *, retry_forever: bool = False
+) -> AbstractAsyncContextManager[lc.Client]:
+    """Connect to the servers that the command's options select. Raises CommandError."""
+    retries = {"retry_timeout": float("inf")} if retry_forever else {}
+    return target(options, os.environ).connect(metadata_interval=_METADATA_INTERVAL, **retries)
 
 
 def run(
     options: argparse.Namespace,
-    action: Action,
+    action: ClientAction,
     *,
     endless: bool = False,
-    outlast: bool = False,
+    retry_forever: bool = False,
     short: bool = False,
 ) -> int:
-    """Connect, do it, and end; returns the exit status.
+    """Connect, run `action`, and return the exit status.
 
     Args:
-        endless: it runs until it is stopped, so Ctrl-C is its regular end.
-        outlast: subscriptions wait for servers for as long as it takes.
-        short: it makes a few calls and uses neither Trio nor threads. Such an action runs on asyncio, because
-            importing Trio would take longer than everything else.
+        endless: the command runs until it is interrupted, so Ctrl-C counts as success.
+        retry_forever: subscriptions keep reconnecting however long the servers are unavailable.
+        short: the action makes a few requests and uses neither Trio nor threads. It then runs on asyncio,
+            because importing Trio would take longer than the rest of the command.
     """
 
-    # What is imported now stays, and looking through it again and again takes a tenth of a short command.
+    # Garbage collection during imports frees nothing and costs a tenth of a short command's run time.
     gc.disable()
 
     async def connected() -> None:
-        async with connect(options, outlast=outlast) as client:
+        async with connect(options, retry_forever=retry_forever) as client:
             if not short:
                 gc.freeze()
                 gc.enable()
-            await action(options, client, Output(as_json=options.json))
+            await action(options, client, CommandOutput(as_json=options.json))
 
     start = anyio.run if short else trio.run
     try:
-        return ending(options, lambda: start(connected), endless=endless)
+        return run_local(options, lambda: start(connected), endless=endless)
     finally:
         gc.enable()
 
 
-def ending(options: argparse.Namespace, work: Callable[[], None], *, endless: bool = False) -> int:
-    """Do the work of a command and turn whatever ends it into an exit status."""
+def run_local(options: argparse.Namespace, work: Callable[[], None], *, endless: bool = False) -> int:
+    """Call `work`, report an expected error on standard error, and return the exit status."""
     try:
         work()
     except BaseException as error:
-        if ended_by(error, KeyboardInterrupt):
+        if contains_exception(error, KeyboardInterrupt):
             return Exit.OK if endless else Exit.INTERRUPTED
-        if ended_by(error, BrokenPipeError):
-            return Exit.OK  # whoever read the output wants no more of it
+        if contains_exception(error, BrokenPipeError):
+            return Exit.OK  # the reader of the output has exited
         reason = explain(error)
         if reason is None:
             raise
@@ -313,9 +187,9 @@ def ending(options: argparse.Namespace, work: Callable[[], None], *, endless: bo
 
 
 def confirm(options: argparse.Namespace, question: str, done: str) -> int | None:
-    """Ask a person on a terminal, unless there is --yes. Returns None for yes, else the exit status.
+    """Ask for confirmation on a terminal, unless --yes was given. Return None to proceed, or an exit status.
 
-    This comes before there is a connection, which nobody keeps alive while a person thinks.
+    Call this before connecting, because the prompt would block the connection's keepalives.
     """
     if options.yes or options.json or not (sys.stdin.isatty() and sys.stderr.isatty()):
         return None
@@ -331,8 +205,14 @@ def confirm(options: argparse.Namespace, question: str, done: str) -> int | None
     return Exit.FAILED
 
 
+def run_confirmed(options: argparse.Namespace, action: ClientAction, question: str | None, done: str) -> int:
+    """Run a short command once the user has confirmed `question`, if there is one."""
+    refusal = None if question is None else confirm(options, question, done)
+    return run(options, action, short=True) if refusal is None else refusal
+
+
 def fail(options: argparse.Namespace, status: Exit, text: str) -> int:
-    """Say on standard error why a command ends; returns the status."""
+    """Print an error on standard error and return `status`."""
     if status is Exit.NOT_FOUND:
         names = (getattr(options, each, "") for each in ("name", "stream", "streams"))
         if (hint := composition_hint(" ".join(map(str, names)))) not in text:

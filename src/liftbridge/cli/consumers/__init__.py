@@ -1,1 +1,1 @@
-"""The commands `group`, `cursor` and `queue`."""
+"""The commands for consumer state: `group`, `cursor` and `queue`."""

@@ -1,79 +1,69 @@
-"""`liftbridge group`: consumer groups, their members, positions and lag, and where they continue.
+"""`liftbridge group`: shows consumer groups with their members, positions and lag, and resets positions.
 
-The lag is the number of offsets that are committed in a partition and not yet handled by the group. A group
-without members is known by its positions.
+The lag is the number of committed offsets in a partition that the group has not processed yet. A group
+without members exists for as long as it has stored positions.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.common.deferred import lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, note, plain
-from liftbridge.cli.common.session import Parser, add_call, completes
-from liftbridge.cli.common.values import argument, check_text, reset_target, whole
-from liftbridge.cli.consumers.group_members import FoundGroups, delete_group, describe_groups, list_groups
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.groups import GroupListing, delete_group, find_groups
+from liftbridge.admin.values import check_text, reset_target
+from liftbridge.cli.common.output import CommandOutput, note
+from liftbridge.cli.common.parsing import CommandParser, argument
+from liftbridge.cli.common.session import add_client_action, add_partitions, completes
 
 if TYPE_CHECKING:
     from liftbridge.client import ConsumerGroup
 
 
 def parser() -> argparse.ArgumentParser:
-    top = Parser(prog="liftbridge group", description="Look at consumer groups, and move their positions.")
+    top = CommandParser(
+        prog="liftbridge group", description="Inspect consumer groups and reset their positions."
+    )
     actions = top.add_subparsers(metavar="ACTION", required=True)
-    add_call(actions.add_parser("list", help="list the groups"), _list)
-    describe = actions.add_parser("describe", help="members, positions and lag of groups")
+    add_client_action(actions.add_parser("list", help="list the groups"), _list)
+    describe = actions.add_parser("describe", help="show the members, positions and lag of groups")
     describe.add_argument("group", nargs="+", type=argument(check_text), help="id of a group")
-    add_call(describe, _describe)
-    reset = actions.add_parser("reset", help="let a group without members continue at another place")
+    add_client_action(describe, _describe)
+    reset = actions.add_parser("reset", help="move the positions of a group that has no members")
     reset.add_argument("group", type=argument(check_text), help="id of the group")
     reset.add_argument(
         "--to",
         required=True,
         type=argument(reset_target),
         metavar="PLACE",
-        help="the next message: `earliest`, `latest` (what is published from now on), an offset, or a time",
+        help="where to continue: `earliest`, `latest` (only new messages), an offset or a time",
     )
+    text = "reset only this stream (default: all streams in which the group has a position)"
     completes(
-        reset.add_argument(
-            "--stream",
-            "-s",
-            type=argument(check_text),
-            default="",
-            help="(default: all streams in which the group has a position)",
-        ),
-        "stream",
+        reset.add_argument("--stream", "-s", type=argument(check_text), default="", help=text), "stream"
     )
+    add_partitions(reset)
     reset.add_argument(
-        "--partition", "-p", type=whole(0), action="append", default=[], metavar="N", help="(default: all)"
+        "--dry-run", action="store_true", help="show the new positions without changing anything"
     )
-    reset.add_argument("--dry-run", action="store_true", help="show the new positions, and change nothing")
-    add_call(reset, _reset)
+    add_client_action(reset, _reset)
     delete = actions.add_parser("delete", help="delete the positions of a group without members")
     delete.add_argument("group", type=argument(check_text), help="id of the group")
-    add_call(delete, _delete)
+    add_client_action(delete, _delete)
     return top
 
 
-async def _found(
-    client: lc.Client, ids: list[str], otherwise: Callable[[], Awaitable[FoundGroups]]
-) -> FoundGroups:
-    """Groups as the cluster describes them. `otherwise` is for servers that cannot be asked, or not by this
-    client."""
-    try:
-        found = await client.cluster.groups(ids)
-    except (lc.UnsupportedError, lc.PermissionDeniedError):
-        return await otherwise()
-    if found.incomplete:
-        note(f"groups or positions may be missing: {found.incomplete}")
-    return FoundGroups(found.groups)
+async def _find(client: lc.Client, ids: list[str]) -> GroupListing:
+    found = await find_groups(client, ids)
+    for warning in found.warnings:
+        note(warning)
+    return found
 
 
-async def _list(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-    found = await _found(client, [], lambda: list_groups(client))
+async def _list(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    found = await _find(client, [])
     for group in found.groups.values():
         output.document({**_document(group, found), "lag": group.lag})
     rows = [
@@ -92,12 +82,12 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: Output) 
 
 
 def _streams(group: ConsumerGroup) -> list[str]:
-    """What the members want to read; without members, where the group has positions."""
+    """Return the streams that the members subscribe to, or else those in which the group has positions."""
     wanted = {stream for member in group.members for stream in member.streams}
     return sorted(wanted or {position.stream for position in group.positions})
 
 
-def _document(group: ConsumerGroup, found: FoundGroups) -> dict[str, object]:
+def _document(group: ConsumerGroup, found: GroupListing) -> dict[str, object]:
     members = [{"consumer": member.id, "streams": sorted(member.streams)} for member in group.members]
     return {
         "group": group.id,
@@ -107,9 +97,9 @@ def _document(group: ConsumerGroup, found: FoundGroups) -> dict[str, object]:
     }
 
 
-async def _describe(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _describe(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     ids = list(dict.fromkeys(options.group))
-    found = await _found(client, ids, lambda: describe_groups(client, ids))
+    found = await _find(client, ids)
     for name in ids:
         if name in found.groups:
             _show(output, found.groups[name], found)
@@ -119,7 +109,7 @@ async def _describe(options: argparse.Namespace, client: lc.Client, output: Outp
         raise CommandError(text, Exit.NOT_FOUND)
 
 
-def _show(output: Output, group: ConsumerGroup, found: FoundGroups) -> None:
+def _show(output: CommandOutput, group: ConsumerGroup, found: GroupListing) -> None:
     readers = {
         (stream, partition): member.id
         for member in group.members
@@ -157,7 +147,7 @@ def _show(output: Output, group: ConsumerGroup, found: FoundGroups) -> None:
     output.table(headings, [row[: len(headings)] for row in rows])
 
 
-async def _delete(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _delete(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     name = options.group
     if not await delete_group(client, name):
         text = f"there is no group {name!r}, with members or positions; see `liftbridge group list`"
@@ -165,7 +155,7 @@ async def _delete(options: argparse.Namespace, client: lc.Client, output: Output
     output.result(f"group {plain(name)} is deleted", {"group": name, "deleted": True})
 
 
-async def _reset(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _reset(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     changed = await client.cluster.reset_group(
         options.group,
         options.to,
@@ -180,7 +170,7 @@ async def _reset(options: argparse.Namespace, client: lc.Client, output: Output)
     output.document({"group": options.group, "dry_run": options.dry_run, "partitions": listed})
     if output.terminal:
         done = "would continue" if options.dry_run else "continues"
-        output.line(f"Group {plain(options.group)} {done} behind these positions:\n")
+        output.line(f"Group {plain(options.group)} {done} after these positions:\n")
     rows = [
         (each.stream, each.partition, "-" if each.before is None else each.before, each.after)
         for each in changed

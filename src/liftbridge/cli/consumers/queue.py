@@ -1,6 +1,6 @@
-"""`liftbridge queue`: shows work queues, pauses and moves them, and retries and drops their jobs.
+"""`liftbridge queue`: inspects, pauses and repositions work queues, and retries or drops their jobs.
 
-A queue is a stream and a group. Its first worker creates it.
+A queue is identified by a stream and a group. Its first worker creates it.
 """
 
 from __future__ import annotations
@@ -12,22 +12,31 @@ from dataclasses import asdict, astuple
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.common.deferred import lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, counted, plain, time_as_text
-from liftbridge.cli.common.session import Parser, add_call, add_connection, completes, confirm, run
-from liftbridge.cli.common.values import MAX_OFFSET, argument, check_text, reset_target, whole
-from liftbridge.cli.streams.settings import duration_text
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.values import MAX_OFFSET, check_text, reset_target
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
+from liftbridge.cli.common.session import (
+    add_client_action,
+    add_connection,
+    add_partitions,
+    add_yes,
+    completes,
+    run_confirmed,
+)
+from liftbridge.util.formatting import counted, duration_text, time_as_text
 from liftbridge.util.quantities import SECOND
 
 if TYPE_CHECKING:
     from liftbridge.client import JobState, QueueDescription, QueuePartition
 
-    _Command = Callable[[argparse.Namespace, lc.Client, Output], Awaitable[None]]
+    _Command = Callable[[argparse.Namespace, lc.Client, CommandOutput], Awaitable[None]]
 
-_COUNTS = ("WORKERS", "WAITING", "IN PROGRESS", "DELAYED", "DEAD", "DONE", "OLDEST", "DELIVERIES/JOB")
+_COUNT_HEADINGS = ("WORKERS", "WAITING", "IN PROGRESS", "DELAYED", "DEAD", "DONE", "OLDEST", "DELIVERIES/JOB")
 _PURGED = {"open": "open job", "dead": "dead job", "queue": "job"}
-# By the state that the job had.
+# The result messages of `retry` and `drop`, by the job's previous state.
 _RETRIED = {
     "dead": "is sent back",
     "delayed": "is due now",
@@ -40,46 +49,55 @@ _DROPPED = dict.fromkeys(("dead", "delayed", "waiting"), "is dropped") | {
 
 
 def parser() -> argparse.ArgumentParser:
-    top = Parser(
-        prog="liftbridge queue", description="Look at work queues, pause and move them, retry and drop jobs."
+    top = CommandParser(
+        prog="liftbridge queue",
+        description="Inspect, pause and reposition work queues, and retry or drop their jobs.",
     )
     actions = top.add_subparsers(metavar="ACTION", required=True)
-    listing = actions.add_parser("list", help="list the queues with the numbers of their jobs")
-    only = listing.add_argument("stream", nargs="?", type=argument(_name), help="(default: all streams)")
+    listing = actions.add_parser("list", help="list the queues with their job counts")
+    only = listing.add_argument(
+        "stream", nargs="?", type=argument(_name), help="list only the queues of this stream (default: all)"
+    )
     completes(only, "stream")
-    add_call(listing, _list)
-    describe = actions.add_parser("describe", help="settings, partitions, workers and failing jobs")
+    add_client_action(listing, _list)
+    describe = actions.add_parser(
+        "describe", help="show a queue's settings, partitions, workers and failing jobs"
+    )
     _add_names(describe, required=False)
-    add_call(describe, _describe)
+    add_client_action(describe, _describe)
 
     def add(name: str, text: str) -> argparse.ArgumentParser:
         action: argparse.ArgumentParser = actions.add_parser(name, help=text)
         _add_names(action, required=True)
         return action
 
-    dead = add("dead", "list the dead jobs with the reasons of their last failures")
+    dead = add("dead", "list the dead jobs with the reason for each one's last failure")
     dead.add_argument(
-        "--limit", type=whole(1), default=100, metavar="N", help="at most so many (default: 100)"
+        "--limit", type=integer(1), default=100, metavar="N", help="list at most N jobs (default: 100)"
     )
-    add_call(dead, _of_queue(_dead))
-    retry = add("retry", "give the dead jobs to the workers again, or one dead or delayed job")
+    add_client_action(dead, _with_queue_error(_dead))
+    retry = add("retry", "retry all dead jobs, or one dead or delayed job")
     _add_job(retry, required=False)
-    add_call(retry, _of_queue(_retry))
+    add_client_action(retry, _with_queue_error(_retry))
     drop = add("drop", "drop one job that is waiting, delayed, in progress or dead")
     _add_job(drop, required=True)
-    add_call(drop, _of_queue(_drop))
-    add_call(add("pause", "give no more jobs to the workers"), _of_queue(_pause))
-    add_call(add("resume", "end a pause"), _of_queue(_resume))
-    _add_seek(add("seek", "continue at another place, and do the jobs from there on again"))
+    add_client_action(drop, _with_queue_error(_drop))
+    add_client_action(add("pause", "stop delivering jobs to the workers"), _with_queue_error(_pause))
+    add_client_action(add("resume", "resume delivering jobs"), _with_queue_error(_resume))
+    _add_seek(add("seek", "move the queue to another position and run the jobs from there again"))
     _add_purge(add("purge", "drop the jobs that are waiting, delayed or in progress"))
     return top
 
 
 def _add_job(action: argparse.ArgumentParser, *, required: bool) -> None:
-    text = "of the job" if required else "of one job (default: all dead jobs)"
-    action.add_argument("--offset", type=whole(0, MAX_OFFSET), required=required, metavar="N", help=text)
+    text = "offset of the job" if required else "offset of a single job (default: all dead jobs)"
+    action.add_argument("--offset", type=integer(0, MAX_OFFSET), required=required, metavar="N", help=text)
     action.add_argument(
-        "--partition", "-p", type=whole(0), metavar="N", help="of that job, if the stream has several"
+        "--partition",
+        "-p",
+        type=integer(0),
+        metavar="N",
+        help="partition of the job; required if the stream has several",
     )
 
 
@@ -89,13 +107,13 @@ def _add_seek(seek: argparse.ArgumentParser) -> None:
         required=True,
         type=argument(reset_target),
         metavar="PLACE",
-        help="the next job: `earliest`, `latest` (what is published from now on), an offset, or a time",
+        help="where to continue: `earliest`, `latest` (only new messages), an offset or a time",
     )
+    add_partitions(seek)
     seek.add_argument(
-        "--partition", "-p", type=whole(0), action="append", default=[], metavar="N", help="(default: all)"
+        "--dry-run", action="store_true", help="show the new positions without changing anything"
     )
-    seek.add_argument("--dry-run", action="store_true", help="show the new positions, and change nothing")
-    seek.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    add_yes(seek)
     add_connection(seek)
     seek.set_defaults(run=_seek_command)
 
@@ -107,39 +125,41 @@ def _add_purge(purge: argparse.ArgumentParser) -> None:
         (
             "--delete",
             "queue",
-            "delete the queue; its workers end, and a later one gets all stored messages again",
+            "delete the queue; its workers stop, and a later worker receives all stored messages again",
         ),
-        ("--lost", "lost", "drop nothing, and end the report of the jobs that retention has removed"),
+        ("--lost", "lost", "drop nothing, but stop reporting the jobs that retention has removed"),
     ):
         what.add_argument(flag, action="store_const", const=value, dest="what", help=text)
-    purge.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    add_yes(purge)
     add_connection(purge)
     purge.set_defaults(run=_purge_command, what="open")
 
 
 def _add_names(action: argparse.ArgumentParser, *, required: bool) -> None:
-    completes(action.add_argument("stream", type=argument(_name)), "stream")
-    text = "the group of the workers" if required else "(default: all groups of the stream)"
+    completes(action.add_argument("stream", type=argument(_name), help="name of the stream"), "stream")
+    text = "the workers' group" if required else "the workers' group (default: all groups of the stream)"
     action.add_argument("--group", "-g", required=required, type=argument(_name), help=text)
 
 
 def _name(text: str) -> str:
     if not text:
-        raise ValueError("a name is not empty")
+        raise ValueError("the name must not be empty")
     return check_text(text)
 
 
-async def _list(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _list(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     queues = await client.cluster.queues(options.stream or "")
     for queue in queues:
         output.document({name: value for name, value in _document(queue).items() if name != "partitions"})
     rows = [(queue.stream, queue.group, *_counts(queue)) for queue in queues]
-    output.table(("STREAM", "GROUP", *_COUNTS), rows, "There are no queues. The first worker creates one.")
+    output.table(
+        ("STREAM", "GROUP", *_COUNT_HEADINGS), rows, "There are no queues. The first worker creates one."
+    )
     for queue in queues:
         _note_problems(output, queue)
 
 
-async def _describe(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _describe(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     queues = await client.cluster.queues(options.stream, options.group or "")
     if not queues:
         raise _no_queue(options)
@@ -148,7 +168,7 @@ async def _describe(options: argparse.Namespace, client: lc.Client, output: Outp
         if output.terminal:
             output.line("\n" * bool(place) + _summary(queue))
         rows = [(queue.group, each.partition, *_counts(each)) for each in queue.partitions]
-        output.table(("GROUP", "PARTITION", *_COUNTS), rows)
+        output.table(("GROUP", "PARTITION", *_COUNT_HEADINGS), rows)
         jobs = [
             (each.partition, job.offset, job.deliveries, job.worker or "-", time_as_text(job.due))
             for each in queue.partitions
@@ -175,10 +195,10 @@ def _summary(queue: QueueDescription) -> str:
 
 
 def _counts(jobs: QueueDescription | QueuePartition) -> list[object]:
-    """The cells below `_COUNTS`."""
+    """Return the table cells for the columns in `_COUNT_HEADINGS`."""
     parts = jobs.partitions if isinstance(jobs, lc.QueueDescription) else (jobs,)
     if all(each.error for each in parts):
-        return ["-"] * len(_COUNTS)
+        return ["-"] * len(_COUNT_HEADINGS)
     age = timedelta(seconds=max(0, time.time_ns() - jobs.oldest_timestamp) // SECOND)
     return [
         *(len(jobs.workers), jobs.waiting, jobs.in_progress, jobs.delayed, jobs.dead, jobs.done),
@@ -192,10 +212,10 @@ def _document(queue: QueueDescription) -> dict[str, object]:
     return names | asdict(queue) | {"deliveries_per_job": queue.deliveries_per_job}
 
 
-def _note_problems(output: Output, queue: QueueDescription) -> None:
+def _note_problems(output: CommandOutput, queue: QueueDescription) -> None:
     name = f"the queue of group {queue.group!r} on stream {queue.stream!r}"
     if queue.paused:
-        output.note(f"{name} is paused; `liftbridge queue resume` ends that")
+        output.note(f"{name} is paused; `liftbridge queue resume` resumes it")
     if queue.lost:
         output.note(f"{name} has recently lost {counted(queue.lost, 'job')} to retention")
     for each in queue.partitions:
@@ -206,10 +226,10 @@ def _note_problems(output: Output, queue: QueueDescription) -> None:
             output.note(f"{place} takes no further jobs: {each.limit}")
 
 
-def _of_queue(command: _Command) -> _Command:
-    """Let a command explain that its queue does not exist."""
+def _with_queue_error(command: _Command) -> _Command:
+    """Wrap an action so that a NotFoundError is reported as a missing queue."""
 
-    async def explaining(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+    async def explaining(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         try:
             await command(options, client, output)
         except lc.NotFoundError as error:
@@ -220,7 +240,7 @@ def _of_queue(command: _Command) -> _Command:
     return explaining
 
 
-async def _dead(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _dead(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     found = await client.cluster.dead_jobs(options.stream, options.group, limit=options.limit + 1)
     jobs = found[: options.limit]
     for job in jobs:
@@ -231,7 +251,7 @@ async def _dead(options: argparse.Namespace, client: lc.Client, output: Output) 
         output.note("the queue has more dead jobs; raise --limit to see them")
 
 
-async def _retry(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _retry(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     if options.offset is not None:
         await _change_job(options, client, output, client.cluster.retry_job, _RETRIED)
         return
@@ -241,22 +261,22 @@ async def _retry(options: argparse.Namespace, client: lc.Client, output: Output)
     output.result(f"{counted(jobs.retried, 'dead job')} sent back", _names(options) | asdict(jobs))
     if jobs.missing:
         output.note(
-            f"{counted(jobs.missing, 'dead job')} not sent back: erased, or the letters are no longer in "
-            "their stream"
+            f"{counted(jobs.missing, 'dead job')} not sent back: erased, or the dead letters are no longer "
+            "in their stream"
         )
     if jobs.remaining:
         text = f"the queue has no room for {counted(jobs.remaining, 'more dead job')}"
         raise CommandError(f"{text}: repeat the command when its workers have done some")
 
 
-async def _drop(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _drop(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     await _change_job(options, client, output, client.cluster.drop_job, _DROPPED)
 
 
 async def _change_job(
     options: argparse.Namespace,
     client: lc.Client,
-    output: Output,
+    output: CommandOutput,
     change: Callable[..., Awaitable[JobState]],
     results: Mapping[str, str],
 ) -> None:
@@ -275,24 +295,25 @@ async def _change_job(
     output.result(f"{job} {results[before]}", _names(options) | document)
 
 
-async def _pause(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _pause(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     held = await client.cluster.pause_queue(options.stream, options.group)
     rest = f"; its workers still finish the {counted(held, 'job')} that they hold" if held else ""
     output.result(f"the queue is paused{rest}", _names(options) | {"paused": True, "held": held})
 
 
-async def _resume(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _resume(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     await client.cluster.resume_queue(options.stream, options.group)
     output.result("the queue is running", _names(options) | {"paused": False})
 
 
 def _seek_command(options: argparse.Namespace) -> int:
-    question = f"Move the queue of {_described(options)}? Earlier jobs are dropped, and later ones run again."
-    refusal = None if options.dry_run else confirm(options, question, "moved")
-    return run(options, _of_queue(_seek), short=True) if refusal is None else refusal
+    question = (
+        f"Move the queue of {_queue_name(options)}? Earlier jobs are dropped, and later ones run again."
+    )
+    return run_confirmed(options, _with_queue_error(_seek), None if options.dry_run else question, "moved")
 
 
-async def _seek(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _seek(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     positions = await client.cluster.seek_queue(
         options.stream, options.group, options.to, partitions=options.partition, dry_run=options.dry_run
     )
@@ -304,17 +325,16 @@ async def _seek(options: argparse.Namespace, client: lc.Client, output: Output) 
 
 
 def _purge_command(options: argparse.Namespace) -> int:
-    queue = _described(options)
+    queue = _queue_name(options)
     question = {
         "open": f"Drop all jobs of {queue} that are waiting, delayed or in progress?",
         "dead": f"Drop the dead jobs of {queue}?",
         "queue": f"Delete the queue of {queue}? A later worker gets all stored messages again.",
     }
-    refusal = confirm(options, question[options.what], "dropped") if options.what in question else None
-    return run(options, _of_queue(_purge), short=True) if refusal is None else refusal
+    return run_confirmed(options, _with_queue_error(_purge), question.get(options.what), "dropped")
 
 
-async def _purge(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _purge(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     purged = await client.cluster.purge_queue(options.stream, options.group, options.what)
     deleted = options.what == "queue"
     if options.what == "lost":
@@ -324,7 +344,7 @@ async def _purge(options: argparse.Namespace, client: lc.Client, output: Output)
     output.result(text, _names(options) | {"purged": purged, "deleted": deleted})
 
 
-def _described(options: argparse.Namespace) -> str:
+def _queue_name(options: argparse.Namespace) -> str:
     return f"group {plain(options.group)} in stream {plain(options.stream)}"
 
 

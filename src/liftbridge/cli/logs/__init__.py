@@ -1,1 +1,3 @@
-"""The command `log`, which works on log files."""
+"""The `log` command, which works directly on log files and has its own exit statuses."""
+
+INTACT, DAMAGED, UNUSABLE = 0, 1, 2

@@ -1,31 +1,33 @@
-"""Formats the output of `liftbridge log dump`: the items of a `LogInspector`, as text or as JSON lines.
+"""`liftbridge log dump`: prints the items of a `LogInspector` as text or as JSON lines.
 
-In text, bytes are shown as text if they are UTF-8, with escapes for everything that is not printable, and as
-hexadecimal digits otherwise. Long values are shortened. So nothing that a publisher has sent can control the
-terminal. JSON has all bytes as `base64`, and also as `text` if they are UTF-8.
+Text output shows UTF-8 as text with unprintable characters escaped, and other bytes in hexadecimal, so
+nothing that a publisher sent can control the terminal. Long values are truncated. JSON output has all bytes
+as `base64`, and also as `text` if they are UTF-8.
 """
 
 from __future__ import annotations
 
+import argparse
 import base64
 import json
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 
-from liftbridge.cli.common.output import counted
+from liftbridge.admin.logs.files import has_server
+from liftbridge.cli.logs import DAMAGED, INTACT
 from liftbridge.log.inspect import Batch, Finding, Index, LogInspector, Segment
 from liftbridge.log.layout import FormatError, Record
+from liftbridge.util.formatting import counted
 from liftbridge.util.printable import printable
 
-_SHOWN = 64  # characters of a value that people get to see
+_MAX_VALUE_CHARACTERS = 64
 
 
 @dataclass(frozen=True)
-class Limits:
-    """What of a log is printed: from an offset on, so many messages (or batches), and which parts of them."""
+class DumpOptions:
+    """The flags of `log dump`: the first offset, the number of items, and the parts to print."""
 
     offset: int
     count: int | None
@@ -35,30 +37,30 @@ class Limits:
     as_json: bool
 
 
-def dump(partition: Path, live: bool, limits: Limits) -> bool:
-    """Print a log. Returns whether damage was met; raises OSError when the directory cannot be listed."""
-    inspector = LogInspector(partition, live=live, first_offset=limits.offset)
-    if not limits.as_json:
+def dump(partition: Path, live: bool, settings: DumpOptions) -> bool:
+    """Print a log, and return whether it is damaged. Raises OSError if the directory cannot be listed."""
+    inspector = LogInspector(partition, live=live, first_offset=settings.offset)
+    if not settings.as_json:
         print(f"{partition}:")
-    left = limits.count
+    left = settings.count
     damaged = False
     for item in inspector.items():
         if isinstance(item, Finding):
             damaged |= item.damage
-            _print(limits, finding_as_json(item), finding_as_text(item, partition))
+            _print(settings, finding_as_json(item), finding_as_text(item, partition))
         elif isinstance(item, Segment):
-            _print(limits, _segment_as_json(item), _segment_as_text(item))
+            _print(settings, _segment_as_json(item), _segment_as_text(item))
         elif isinstance(item, Index):
-            _dump_index(item, limits)
-        elif item.header.next_offset > limits.offset or item.problem is not None:
-            left = _dump_batch(item, limits, left)
+            _dump_index(item, settings)
+        elif item.header.next_offset > settings.offset or item.problem is not None:
+            left = _dump_batch(item, settings, left)
         if left == 0:
             break
     return damaged
 
 
-def _print(limits: Limits, document: dict[str, object], text: str) -> None:
-    print(json.dumps(document) if limits.as_json else text)
+def _print(settings: DumpOptions, document: dict[str, object], text: str) -> None:
+    print(json.dumps(document) if settings.as_json else text)
 
 
 # ---- findings ----
@@ -80,7 +82,7 @@ def finding_as_json(finding: Finding) -> dict[str, object]:
 
 
 def finding_as_text(finding: Finding, directory: Path) -> str:
-    """Return a finding as a line, without its advice."""
+    """Format a finding as one line, without its advice."""
     path = finding.path.relative_to(directory) if finding.path != directory else finding.path
     where = [str(path)]
     if finding.position is not None and finding.end is not None:
@@ -134,30 +136,24 @@ def _segment_as_text(segment: Segment) -> str:
     )
 
 
-def _dump_batch(batch: Batch, limits: Limits, left: int | None) -> int | None:
-    """Print a batch and its messages; return how much may still be printed."""
-    _print(limits, _batch_as_json(batch), _batch_as_text(batch))
-    if limits.batches_only:
+def _dump_batch(batch: Batch, settings: DumpOptions, left: int | None) -> int | None:
+    """Print a batch and its messages, and return how many more items may be printed."""
+    _print(settings, _batch_as_json(batch), _batch_as_text(batch))
+    if settings.batches_only:
         return None if left is None else left - 1
     if batch.problem is not None or batch.header.control:
         return left
-    with suppress(FormatError):  # a finding tells of it
-        for record in _wanted(batch, limits):
+    with suppress(FormatError):  # the inspector reports this as a finding
+        for record in (each for each in batch.records() or () if each.offset >= settings.offset):
             if left == 0:
                 break
-            _print(limits, _record_as_json(record, limits), _record_as_text(record, limits))
+            _print(settings, _record_as_json(record, settings), _record_as_text(record, settings))
             left = None if left is None else left - 1
     return left
 
 
-def _wanted(batch: Batch, limits: Limits) -> Iterator[Record]:
-    for record in batch.records() or ():
-        if record.offset >= limits.offset:
-            yield record
-
-
 def _is_decoded(batch: Batch) -> bool:
-    """Whether the records of a batch can be had here: not without its key, and not from a broken body."""
+    """Return whether the batch's records can be decoded, which fails if it is encrypted or corrupt."""
     try:
         return batch.records() is not None
     except FormatError:
@@ -212,7 +208,7 @@ def _batch_as_text(batch: Batch) -> str:
     )
 
 
-def _record_as_json(record: Record, limits: Limits) -> dict[str, object]:
+def _record_as_json(record: Record, settings: DumpOptions) -> dict[str, object]:
     document: dict[str, object] = {
         "type": "record",
         "offset": record.offset,
@@ -224,7 +220,7 @@ def _record_as_json(record: Record, limits: Limits) -> dict[str, object]:
     }
     if record.producer is not None:
         document |= {"producer": record.producer, "number": record.number}
-    if limits.values:
+    if settings.values:
         document |= {
             "key": _bytes_as_json(record.key),
             "value": _bytes_as_json(record.value),
@@ -233,15 +229,15 @@ def _record_as_json(record: Record, limits: Limits) -> dict[str, object]:
     return document
 
 
-def _record_as_text(record: Record, limits: Limits) -> str:
-    parts = [f"{record.offset:>10}", time_as_text(record.timestamp), _plain(record.subject)]
+def _record_as_text(record: Record, settings: DumpOptions) -> str:
+    parts = [f"{record.offset:>10}", time_as_text(record.timestamp), _subject_as_text(record.subject)]
     if record.reply:
-        parts.append(f"reply={_plain(record.reply)}")
+        parts.append(f"reply={_subject_as_text(record.reply)}")
     if record.expiry is not None:
         parts.append(f"expires={time_as_text(record.expiry)}")
     if record.producer is not None:
         parts.append(f"producer={record.producer:016x}/{record.number}")
-    if limits.values:
+    if settings.values:
         if record.key is not None:
             parts.append(f"key={bytes_as_text(record.key)}")
         parts += [f"{bytes_as_text(name.encode())}={bytes_as_text(value)}" for name, value in record.headers]
@@ -249,8 +245,8 @@ def _record_as_text(record: Record, limits: Limits) -> str:
     return "  ".join(parts)
 
 
-def _plain(data: bytes) -> str:
-    """A subject, which needs no quotes when it is what subjects usually are."""
+def _subject_as_text(data: bytes) -> str:
+    """Format a subject, omitting the quotes if it is ordinary text without spaces."""
     quoted = bytes_as_text(data)
     return quoted[1:-1] if data and quoted == f'"{quoted[1:-1]}"' and " " not in quoted else quoted
 
@@ -258,7 +254,7 @@ def _plain(data: bytes) -> str:
 # ---- indexes ----
 
 
-def _dump_index(index: Index, limits: Limits) -> None:
+def _dump_index(index: Index, settings: DumpOptions) -> None:
     content = index.content
     document: dict[str, object] = {"type": "index", "file": str(index.path), "state": index.state}
     text = f"index {index.path.name}: {index.state}"
@@ -276,8 +272,8 @@ def _dump_index(index: Index, limits: Limits) -> None:
         }
         last = content.next_offset - 1
         text += f", {counted(content.count, 'message')} up to offset {last}, byte {content.end}"
-    _print(limits, document, text)
-    if content is None or not limits.index:
+    _print(settings, document, text)
+    if content is None or not settings.index:
         return
     for entry in content.entries():
         offset = content.base_offset + entry.relative
@@ -287,15 +283,15 @@ def _dump_index(index: Index, limits: Limits) -> None:
             "position": entry.position,
             "timestamp_before": entry.before,
         }
-        before = f"behind {time_as_text(entry.before)}" if entry.before else "with nothing before it"
-        _print(limits, entry_document, f"  offset {offset} at byte {entry.position}, {before}")
+        before = f"after {time_as_text(entry.before)}" if entry.before else "with nothing before it"
+        _print(settings, entry_document, f"  offset {offset} at byte {entry.position}, {before}")
 
 
 # ---- values ----
 
 
 def size_as_text(size: int) -> str:
-    """Return a number of bytes as people read it."""
+    """Format a byte count with a binary unit."""
     amount = float(size)
     for unit in ("bytes", "KiB", "MiB", "GiB"):
         if amount < 1024 or unit == "GiB":
@@ -305,7 +301,7 @@ def size_as_text(size: int) -> str:
 
 
 def time_as_text(nanoseconds: int) -> str:
-    """Return a time (ns since the epoch) in UTC; the number itself when no calendar has it."""
+    """Format nanoseconds since the epoch as a UTC time, or as a number if it is out of range."""
     seconds, rest = divmod(nanoseconds, 1_000_000_000)
     try:
         moment = datetime.fromtimestamp(seconds, timezone.utc)
@@ -315,13 +311,15 @@ def time_as_text(nanoseconds: int) -> str:
 
 
 def bytes_as_text(data: bytes) -> str:
-    """Return bytes for people: quoted text or hexadecimal digits, cut when they are long."""
+    """Format bytes as quoted text or in hexadecimal, truncating long values."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
-        half = _SHOWN // 2
+        half = _MAX_VALUE_CHARACTERS // 2
         return f"0x{data[:half].hex()}" + (f"... ({len(data)} bytes)" if len(data) > half else "")
-    return f'"{printable(text[:_SHOWN])}"' + (f"... ({len(data)} bytes)" if len(text) > _SHOWN else "")
+    return f'"{printable(text[:_MAX_VALUE_CHARACTERS])}"' + (
+        f"... ({len(data)} bytes)" if len(text) > _MAX_VALUE_CHARACTERS else ""
+    )
 
 
 def _bytes_as_json(data: bytes | None) -> dict[str, str] | None:
@@ -331,3 +329,13 @@ def _bytes_as_json(data: bytes | None) -> dict[str, str] | None:
     with suppress(UnicodeDecodeError):
         document["text"] = data.decode()
     return document
+
+
+def dump_all(options: argparse.Namespace, partitions: list[Path]) -> int:
+    settings = DumpOptions(
+        options.offset, options.count, options.values, options.batches_only, options.index, options.json
+    )
+    damaged = False
+    for partition in partitions:
+        damaged |= dump(partition, has_server(partition), settings)
+    return DAMAGED if damaged else INTACT

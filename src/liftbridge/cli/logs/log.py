@@ -1,59 +1,65 @@
-"""`liftbridge log`: the command line of the tools for the files of logs.
+"""`liftbridge log`: the parser and the error handling of the tools for log files.
 
-`log_tools.py` has `verify` and `dump`, `log_repair.py` changes files, and `log_restore.py` needs a server.
-They are imported when a command runs, because they load the code of the server.
+The actions are imported only when they run, because they load the server's code.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
+import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from liftbridge.cli.common.session import Parser, add_connection, add_connection_settings
-from liftbridge.cli.common.values import LOG_DIRECTORIES, argument, check_text, whole
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.logs import LOG_DIRECTORIES
+from liftbridge.admin.values import check_text
+from liftbridge.cli.common.output import CommandOutput, note
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
+from liftbridge.cli.common.session import add_connection, add_connection_settings, add_json, run
+from liftbridge.cli.logs import INTACT, UNUSABLE
 
-_VERIFY_HELP = """Read every file of the logs below DIR and tell what is wrong with them: where it is,
-which offsets it concerns, what it means and what to do. Nothing is changed; a server may be running."""
-_DUMP_HELP = """Print the segments, batches and messages of the logs below DIR, and between them whatever is
-wrong. Nothing is changed; a server may be running."""
+_VERIFY_HELP = """Check every file of the logs under DIR. For each problem, report its location, the affected
+offsets, its meaning and the next step. Nothing is modified, and a server may be running."""
+_DUMP_HELP = """Print the segments, batches and messages of the logs under DIR, together with any problems.
+Nothing is modified, and a server may be running."""
 _EXITS = """exit status:
-  0  all is well; a torn tail of an unclean stop, too, is told and is well
-  1  damage was found, or messages that are not those of the cluster
-  2  the command line is wrong, or DIR cannot be read
+  0  no damage; an incomplete write after an unclean stop is reported, but is not damage
+  1  damage was found, or messages differ from those of the cluster
+  2  the command line is invalid, or DIR cannot be read
 """
-_REPAIR_HELP = """Give up the messages that are damaged in the logs below DIR, so that subscribers pass
-over them without an error. What is good is kept, byte for byte, and so is the damaged file, as
-NAME.log.damaged. The server must be stopped. Restoring a file from a copy, or from another replica, is
-better where there is one."""
+_REPAIR_HELP = """Discard the damaged messages in the logs under DIR, so that subscribers skip them without an
+error. Intact messages are kept byte for byte, and the damaged file is kept as NAME.log.damaged. The
+server must be stopped. If possible, restore the file from a copy or from another replica instead."""
 _REPAIR_EXITS = """exit status:
-  0  nothing is damaged, or not any more
-  1  something is damaged, and --accept-loss was not given
-  2  the command line is wrong, a server runs, or a log could not be repaired
+  0  no damage remains
+  1  damage was found, and --accept-loss was not given
+  2  the command line is invalid, a server is running, or a log could not be repaired
 """
-_RESTORE_HELP = """Publish all messages in the logs below DIR to STREAM, each to the partition that it was in.
-The stream is made if there is none. Files are only read. LIFTBRIDGE_ENCRYPTION_KEY is needed for messages
-that are encrypted."""
+_RESTORE_HELP = """Publish all messages in the logs under DIR to STREAM, each to its original partition. The
+stream is created if it does not exist, and the files are not modified. Encrypted messages need
+LIFTBRIDGE_ENCRYPTION_KEY."""
 
 
 def parser() -> argparse.ArgumentParser:
-    # Its flags could be abbreviated in the first release.
-    top = Parser(
+    # The first release accepted abbreviated flags here.
+    top = CommandParser(
         prog="liftbridge log",
-        description="Look at the files of logs, and bring back what they hold.",
+        description="Verify, dump and repair log files, or republish their messages.",
         allow_abbrev=True,
     )
     actions = top.add_subparsers(metavar="verify | dump | repair | restore", required=True)
-    verify = _add(actions, "verify", "check the files of logs", _VERIFY_HELP)
-    verify.add_argument(
-        "--quiet", "-q", action="store_true", help="print damage only, and nothing if there is none"
-    )
+    verify = _add(actions, "verify", "check log files for damage", _VERIFY_HELP)
+    verify.add_argument("--quiet", "-q", action="store_true", help="print only damage")
     group = verify.add_argument_group("comparison with a running cluster")
-    add_connection_settings(group, "--against", "compare the messages with those of the cluster there")
+    add_connection_settings(group, "--against", "compare the messages with those of this running cluster")
     verify.set_defaults(context=None)
-    dump = _add(actions, "dump", "print what is in the files of logs", _DUMP_HELP)
-    dump.add_argument("--offset", type=_natural, default=0, metavar="N", help="begin with this offset")
+    dump = _add(actions, "dump", "print the contents of log files", _DUMP_HELP)
+    dump.add_argument("--offset", type=_natural, default=0, metavar="N", help="start at this offset")
     dump.add_argument(
         "--count",
         type=_natural,
@@ -64,22 +70,29 @@ def parser() -> argparse.ArgumentParser:
         "--values",
         action=argparse.BooleanOptionalAction,
         default=True,
-        help="print keys, values and headers, or leave them out (default: print)",
+        help="print keys, values and headers (default: yes)",
     )
     dump.add_argument("--batches-only", action="store_true", help="print batches without their messages")
-    dump.add_argument("--index", action="store_true", help="print the entries of the index files, too")
-    mend = _add(actions, "repair", "give up what is damaged", _REPAIR_HELP)
+    dump.add_argument("--index", action="store_true", help="also print the entries of the index files")
+    mend = _add(actions, "repair", "discard damaged messages", _REPAIR_HELP)
     mend.epilog = _REPAIR_EXITS
     mend.add_argument(
-        "--accept-loss", action="store_true", help="do it; without this, only tell what is lost"
+        "--accept-loss",
+        action="store_true",
+        help="perform the repair; without this flag, only list what would be lost",
     )
     restore = actions.add_parser(
-        "restore", help="publish what a log holds to a stream", description=_RESTORE_HELP, allow_abbrev=True
+        "restore",
+        help="publish the messages in log files to a stream",
+        description=_RESTORE_HELP,
+        allow_abbrev=True,
     )
     restore.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES)
-    restore.add_argument("stream", metavar="STREAM", type=argument(check_text), help="name of a stream")
     restore.add_argument(
-        "--offset", type=whole(0), default=0, metavar="N", help="begin with this offset of each partition"
+        "stream", metavar="STREAM", type=argument(check_text), help="the stream to publish to"
+    )
+    restore.add_argument(
+        "--offset", type=integer(0), default=0, metavar="N", help="start at this offset in each partition"
     )
     add_connection(restore)
     restore.set_defaults(run=partial(_run, "restore"))
@@ -96,20 +109,54 @@ def _add(actions: Any, name: str, summary: str, text: str) -> argparse.ArgumentP
         allow_abbrev=True,
     )
     parser.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES)
-    parser.add_argument(
-        "--json", action="store_true", help="print one JSON document a line (docs/guides/cli.md)"
-    )
+    add_json(parser)
     parser.set_defaults(run=partial(_run, name))
     return parser
 
 
 def _natural(text: str) -> int:
     if not text.isdecimal() or not text.isascii():
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of 0 or more")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a non-negative integer")
     return int(text)
 
 
 def _run(action: str, options: argparse.Namespace) -> int:
-    from liftbridge.cli.logs.tools import log
+    from liftbridge.admin.logs.files import find_partitions
+    from liftbridge.cli.logs.dump import dump_all
+    from liftbridge.cli.logs.repair import repair_all
+    from liftbridge.cli.logs.verify import verify_all
 
-    return log(action, options)
+    actions = {"verify": verify_all, "dump": dump_all, "repair": repair_all, "restore": _restore}
+    try:
+        status = actions[action](options, find_partitions(options.directory))
+        sys.stdout.flush()
+    except BrokenPipeError:
+        # The reader of the output has exited. Keep Python's flush at exit from failing again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return INTACT
+    except CommandError as error:
+        text = str(error)
+    except OSError as error:
+        text = f"{error.filename}: {error.strerror}; run this as the user of the server, or check the path"
+    except KeyboardInterrupt:
+        text = "interrupted; not everything was read"
+    else:
+        return status
+    print(f"liftbridge: {text}", file=sys.stderr)
+    return UNUSABLE
+
+
+def _restore(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
+    from liftbridge.admin.logs.restore import restore_logs
+
+    async def restore(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+        if len({path.absolute().parent for path in partitions}) > 1:
+            text = f"{options.directory} has several streams; name the directory of one of them"
+            raise CommandError(text, Exit.USAGE)
+        total = await restore_logs(client, partitions, options.stream, options.offset, note)
+        output.result(
+            f"{total} messages of {options.directory} are in stream {plain(options.stream)}",
+            {"stream": options.stream, "messages": total},
+        )
+
+    return run(options, restore)

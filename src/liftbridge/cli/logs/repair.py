@@ -1,35 +1,24 @@
-"""`liftbridge log repair`: gives up the damaged parts of the logs in a directory.
+"""`liftbridge log repair`: discards the damaged parts of the logs in a directory.
 
-Without `--accept-loss` it only lists what would be lost. With it, the command holds the lock of the data
-directory as a server does, so no server can start meanwhile. `log/accept_loss.py` does the work.
-
-Exit status: 0 if no damage remains, 1 if there is damage and it was not changed, 2 if the command line is
-wrong, a server runs, or a log could not be repaired.
-
-Tests: tests/log/test_log_repair.py.
+Without `--accept-loss`, the command only lists what would be lost.
 """
 
 from __future__ import annotations
 
 import argparse
-import fcntl
 import json
-import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 
-from liftbridge.broker.datadir.identity import LOCK_FILE
-from liftbridge.cli.common.exits import CommandError
+from liftbridge.admin.logs.files import repair_partition
 from liftbridge.cli.logs.dump import finding_as_text
-from liftbridge.log import Damage, LogError
-from liftbridge.log.accept_loss import Repaired, repair
+from liftbridge.log import Damage
+from liftbridge.log.accept_loss import Repaired
 from liftbridge.log.inspect import Finding, LogInspector
-from liftbridge.log.segments import PlainBodies
 
 
 def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
-    """Repair logs, or tell what would be given up; returns the exit status. Raises CommandError, OSError."""
+    """Repair the logs or list their damage, and return the exit status. Raises CommandError or OSError."""
     left = False
     for partition in partitions:
         inspector = LogInspector(partition)
@@ -37,43 +26,16 @@ def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
         if not damage:
             continue
         if not options.accept_loss:
-            _tell_damage(partition, damage, options.json)
+            _print_damage(partition, damage, options.json)
             left = True
             continue
-        if inspector.stream_id is None or inspector.partition is None:
-            raise CommandError(
-                f"{partition}: no file tells whose log this is; restore one segment file from a copy"
-            )
-        with _locked(partition):
-            try:
-                done = repair(partition, inspector.stream_id, inspector.partition, PlainBodies())
-            except LogError as error:
-                raise CommandError(str(error)) from error
-        _tell_repaired(partition, done, options.json)
+        _print_repaired(partition, repair_partition(partition, inspector), options.json)
     if left and not options.json:
-        print("nothing was changed; --accept-loss gives up what is damaged, and keeps everything else")
+        print("nothing was changed; --accept-loss discards the damaged messages and keeps all others")
     return int(left)
 
 
-@contextmanager
-def _locked(partition: Path) -> Iterator[None]:
-    """Hold the lock of the data directory that the partition is in, where there is one."""
-    lock = partition.absolute().parent.parent.parent / LOCK_FILE
-    if not lock.exists():
-        yield
-        return
-    descriptor = os.open(lock, os.O_RDWR | os.O_CLOEXEC)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise CommandError(f"a server runs on {lock.parent}; stop it, then repair") from error
-        yield
-    finally:
-        os.close(descriptor)
-
-
-def _tell_damage(partition: Path, damage: Sequence[Finding], as_json: bool) -> None:
+def _print_damage(partition: Path, damage: Sequence[Finding], as_json: bool) -> None:
     if as_json:
         texts = [finding_as_text(each, partition) for each in damage]
         print(json.dumps({"type": "damaged", "directory": str(partition), "damage": texts}))
@@ -83,7 +45,7 @@ def _tell_damage(partition: Path, damage: Sequence[Finding], as_json: bool) -> N
         print(f"  {finding_as_text(each, partition)}")
 
 
-def _tell_repaired(partition: Path, repaired: Sequence[Repaired], as_json: bool) -> None:
+def _print_repaired(partition: Path, repaired: Sequence[Repaired], as_json: bool) -> None:
     if as_json:
         document = {
             "type": "repaired",
@@ -101,7 +63,7 @@ def _tell_repaired(partition: Path, repaired: Sequence[Repaired], as_json: bool)
         return
     print(f"{partition}: repaired")
     for each in repaired:
-        print(f"  {each.path.name} was written anew; the damaged file is kept as {each.kept.name}")
+        print(f"  {each.path.name} was rewritten; the damaged file is kept as {each.kept.name}")
         for damage in each.damage:
             print(f"    {_lost(damage)}: {damage.reason}")
 

@@ -1,1 +1,1 @@
-"""Commands that start or prepare servers, the console and the simulator."""
+"""The commands that run servers: `server`, `dev`, and the simulator `sim`."""

@@ -1,59 +1,60 @@
-"""`liftbridge dev`: runs one server with its own cluster on this machine only, and a NATS server if none runs
-there.
+"""`liftbridge dev`: runs a local development server, and a NATS server unless one is already running.
 
-With `--nodes` it runs several (`dev_cluster.py`). The first one uses the same directory as a single server,
-so recorded messages stay when servers are added.
+With `--nodes` it runs a cluster (see `liftbridge.admin.dev.supervisor`). The first server of the cluster uses
+the same directory as a single server, so stored messages are kept when servers are added.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import secrets
+import shutil
 import sys
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.common.parsing import Parser
-from liftbridge.cli.servers.dev_servers import (
-    console_line,
+from liftbridge.admin.dev.settings import (
+    CONSOLE_PORT,
+    DevSettings,
     directory,
     overrides,
-    program,
-    start_console,
-    whose_nats,
+    start_console_process,
 )
+from liftbridge.cli.common.parsing import CommandParser
 
 if TYPE_CHECKING:
+    from liftbridge.admin.dev.supervisor import ServerProcess
     from liftbridge.broker.app import Addresses
 
 
 def parser() -> argparse.ArgumentParser:
-    # Its flags could be abbreviated in the first release.
-    parser = Parser(
+    # The first release accepted abbreviated flags here.
+    parser = CommandParser(
         prog="liftbridge dev",
-        description="Start a server with a NATS server on this machine, or several, to try things out.",
+        description="Start a local server or cluster together with a NATS server, for development.",
         allow_abbrev=True,
     )
-    parser.add_argument("--data-dir", "-d", default="./data", help="where streams are kept (default: ./data)")
+    parser.add_argument("--data-dir", "-d", default="./data", help="data directory (default: ./data)")
     parser.add_argument("--port", "-p", type=int, default=9292, help="gRPC port (default: 9292)")
     parser.add_argument(
         "--nats-port",
         type=int,
         default=4222,
-        help="NATS port; a NATS server that runs there is used (default: 4222)",
+        help="NATS port; a NATS server that already listens there is reused (default: 4222)",
     )
-    parser.add_argument("--http-port", type=int, help="port of metrics and health (default: none)")
+    parser.add_argument("--http-port", type=int, help="port for metrics and health checks (default: none)")
     parser.add_argument(
         "--nodes",
         type=int,
         default=1,
-        help="servers of one cluster, on ports from --port on and in directories of their own (default: 1)",
+        help="number of servers, on consecutive ports starting at --port (default: 1)",
     )
     parser.add_argument(
-        "--console-port", type=int, help="port of the console in the browser (default: 8292, or a free one)"
+        "--console-port", type=int, help="port of the web console (default: 8292, or a free port)"
     )
-    parser.add_argument("--without-console", action="store_true", help="start no console")
+    parser.add_argument("--without-console", action="store_true", help="do not start the web console")
     parser.add_argument("--member", help=argparse.SUPPRESS)
     parser.add_argument("--level", "-l", default="warn", help="log level (default: warn)")
     parser.set_defaults(run=_run)
@@ -61,20 +62,19 @@ def parser() -> argparse.ArgumentParser:
 
 
 def _run(options: argparse.Namespace) -> int:
+    from liftbridge.admin.dev.nats_probe import running_nats
+    from liftbridge.admin.errors import CommandError
     from liftbridge.broker.config import ConfigError, load, namespace_of
-    from liftbridge.cli.common.exits import CommandError
-    from liftbridge.cli.servers import dev_cluster
-    from liftbridge.cli.servers.dev_nats import running_nats
     from liftbridge.cli.servers.server import run_server
 
     if options.member is not None:
-        return dev_cluster.run_member(options.member)
+        return _run_member(options.member)
     if options.nodes < 1:
         print("liftbridge: --nodes: at least one server is needed", file=sys.stderr)
         return 2
-    if directory(options, options.nodes + 1).exists():
+    if directory(options.data_dir, options.nodes + 1).exists():
         there = len(list(Path(options.data_dir).glob("server*"))) + 1
-        text = f"{options.data_dir} is of {there} servers: start it with --nodes {there}, or give --data-dir"
+        text = f"{options.data_dir} has {there} servers: start it with --nodes {there}, or give --data-dir"
         print(f"liftbridge: {text}", file=sys.stderr)
         return 1
     try:
@@ -82,16 +82,24 @@ def _run(options: argparse.Namespace) -> int:
     except (CommandError, ConfigError) as error:
         print(f"liftbridge: {error}", file=sys.stderr)
         return 1
-    options.secret = secrets.token_hex(16)  # nothing else is to be taken for one of these servers
+    settings = DevSettings(
+        options.data_dir,
+        options.port,
+        options.nats_port,
+        options.http_port,
+        options.nodes,
+        options.level,
+        options.running_nats,
+    )
     if options.nodes > 1:
-        return dev_cluster.run_cluster(options)
+        return _run_cluster(options, settings)
 
     def started(addresses: Addresses) -> None:
-        start_console(options, [f"{addresses.grpc_host}:{addresses.grpc_port}"])
+        _start_console(options, [f"{addresses.grpc_host}:{addresses.grpc_port}"])
         print(welcome(addresses, options), flush=True)
 
     return run_server(
-        lambda: load(None, overrides(options), os.environ),
+        lambda: load(None, overrides(settings), os.environ),
         embedded_host="127.0.0.1",
         embedded_port=options.nats_port,
         started=started,
@@ -99,15 +107,15 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def welcome(addresses: Addresses, options: argparse.Namespace) -> str:
-    """What is printed when the server is up."""
+    """Return the text that is printed once a single server is ready."""
     from liftbridge.util.printable import hide_users
 
     server = "" if addresses.grpc_port == 9292 else f" --server {addresses.grpc_host}:{addresses.grpc_port}"
-    liftbridge = program()
+    liftbridge = _program()
     return f"""
 liftbridge is up
-{console_line(options)}    gRPC   {addresses.grpc_host}:{addresses.grpc_port}
-    NATS   {hide_users(", ".join(addresses.nats))}{whose_nats(options)}
+{_console_line(options)}    gRPC   {addresses.grpc_host}:{addresses.grpc_port}
+    NATS   {hide_users(", ".join(addresses.nats))}{_nats_remark(options)}
     data   {options.data_dir}
 
 Try, in another terminal:
@@ -117,3 +125,91 @@ Try, in another terminal:
 
 Ctrl-C stops the server; what it has recorded stays.
 """
+
+
+def _run_cluster(options: argparse.Namespace, settings: DevSettings) -> int:
+    import trio
+
+    from liftbridge.admin.dev.supervisor import supervise
+    from liftbridge.broker.obs import logs
+    from liftbridge.cli.servers.server import status_of
+
+    logs.setup(options.level)
+    print(f"Starting {options.nodes} servers ...", flush=True)
+    log = partial(print, file=sys.stderr, flush=True)
+    return status_of(lambda: trio.run(supervise, settings, log, partial(_welcome_cluster, options)))
+
+
+def _run_member(file: str) -> int:
+    """Run one server of a `dev` cluster until the supervisor closes its standard input."""
+    import signal
+    import threading
+
+    from liftbridge.broker.config import load
+    from liftbridge.cli.servers.server import run_server
+
+    def stop_with_parent() -> None:
+        sys.stdin.read()
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=stop_with_parent, daemon=True).start()
+    return run_server(lambda: load(file, {}, os.environ))
+
+
+def _welcome_cluster(options: argparse.Namespace, members: Sequence[ServerProcess], nats: str) -> None:
+    """Start the console, and print the servers' addresses and some commands to try."""
+    from liftbridge.admin.dev.supervisor import RESTART_DELAY
+
+    _start_console(options, [f"127.0.0.1:{member.port}" for member in members])
+    liftbridge = _program()
+    server = "" if members[0].port == 9292 else f" --server 127.0.0.1:{members[0].port}"
+    pids = [member.process.pid for member in members if member.process is not None]
+    served = "\n".join(
+        f"    {member.name}  127.0.0.1:{member.port}  process {pid}"
+        for member, pid in zip(members, pids, strict=True)
+    )
+    print(
+        f"""
+liftbridge is up, {len(members)} servers of one cluster
+{_console_line(options)}{served}
+    NATS     {nats}{_nats_remark(options)}
+    data     {options.data_dir}
+
+Try, in another terminal:
+    {liftbridge} stream create greetings --subject hello.world --replication-factor {len(members)}{server}
+    {liftbridge} publish hello.world 'Good morning'{server}
+    {liftbridge} subscribe greetings{server}
+    {liftbridge} cluster status{server}
+
+Kill one, with `kill -9 {pids[-1]}`: its partitions fail over, and it is back in {RESTART_DELAY:.0f} s.
+Ctrl-C stops all of them; what they have recorded stays.
+""",
+        flush=True,
+    )
+
+
+def _start_console(options: argparse.Namespace, servers: Sequence[str]) -> None:
+    """Start the console, which exits with this process, and store its URL in `options.console`."""
+    if options.without_console:
+        return
+    # With --port 0 (any free port), the console also defaults to any free port.
+    port = options.console_port if options.console_port is not None else CONSOLE_PORT if options.port else 0
+    options.console, options.console_process = start_console_process(servers, port)
+
+
+def _console_line(options: argparse.Namespace) -> str:
+    """Return the line that shows the console's URL, or an empty string if there is no console."""
+    return "" if options.without_console else f"    open   {options.console} in a browser\n"
+
+
+def _program() -> str:
+    """Return the command that starts this program from another terminal in the same directory."""
+    name = Path(sys.argv[0])
+    if name.name != "liftbridge":
+        return f"{sys.executable} -m liftbridge.cli.main"
+    on_path = shutil.which("liftbridge")
+    return "liftbridge" if on_path and Path(on_path).resolve() == name.resolve() else str(name)
+
+
+def _nats_remark(options: argparse.Namespace) -> str:
+    return "" if options.running_nats is None else ", which was running already"

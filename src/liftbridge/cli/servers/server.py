@@ -1,10 +1,10 @@
 """Runs a server in the foreground, for `liftbridge [flags]` and `liftbridge dev`.
 
-A failed start prints one line on standard error and exits with status 1. A service manager that has started
-the server is notified of its state (`broker/obs/notify.py`).
+A failed start prints one line on standard error and exits with status 1. A service manager that started the
+server is notified of its state (`broker/obs/notify.py`).
 
-When the journal of systemd reads standard error, that line has the priority of an error, and a failure that
-only the operator can correct exits with status 2, so that the unit does not restart the server in vain.
+If standard error goes to the systemd journal, that line is logged with critical priority. A failure that only
+the operator can correct then exits with status 2, so that the unit does not keep restarting the server.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from liftbridge.admin.errors import Exit
 from liftbridge.broker.app import Addresses, Server, run_until_signal
-from liftbridge.broker.cluster.bootstrap import NotAcceptedError as NotTakenError
+from liftbridge.broker.cluster.bootstrap import NotAcceptedError
 from liftbridge.broker.config import Config, ConfigError
 from liftbridge.broker.config.written_values import suspicions
 from liftbridge.broker.datadir.identity import DataDirectoryError
 from liftbridge.broker.internal_streams.creation import InternalStreamError
 from liftbridge.broker.lifecycle import Lifecycle
 from liftbridge.broker.metadata.controller import ControllerStartError
-from liftbridge.broker.metadata.initial_journal import BootstrapError as FoundingError
+from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.broker.obs import logs, notify
 from liftbridge.broker.obs.endpoint import Endpoint
 from liftbridge.broker.parts import Parts, ServerStartError, background
-from liftbridge.cli.common.exits import Exit
 from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
 from liftbridge.util.launcher import Ready
 from liftbridge.util.printable import hide_users, printable
@@ -43,7 +43,7 @@ START_ERRORS = (
     ServerStartError,
     DataDirectoryError,
     ControllerStartError,
-    FoundingError,
+    BootstrapError,
     EmbeddedNatsError,
     InternalStreamError,
 )
@@ -58,7 +58,7 @@ def run_server(
     embedded_port: int | None = None,
     started: Callable[[Addresses], None] = lambda addresses: None,
 ) -> int:
-    """Run a server in the foreground until a signal ends it; returns the exit status."""
+    """Run a server in the foreground until a signal stops it, and return the exit status."""
 
     def run() -> None:
         config = configure()
@@ -87,7 +87,7 @@ def run_server(
         )
 
         def up(addresses: Addresses) -> None:
-            # What is there now stays: it need not be looked through by every full collection.
+            # Objects created during startup live until exit, so exclude them from future collections.
             gc.collect()
             gc.freeze()
             if notifier is not None:
@@ -107,15 +107,15 @@ def run_server(
 
 
 def status_of(run: Callable[[], None]) -> int:
-    """Run a server, or several; returns the exit status, after saying why if they did not start."""
+    """Call `run` and return the exit status, reporting the reason if a server failed to start."""
     try:
         run()
     except (*START_ERRORS, BaseExceptionGroup) as error:
         reason = _start_error(error)
         if reason is None:
-            _tell_defects(error)
+            _log_crashes(error)
             if logs.is_json():
-                return Exit.FAILED  # the traceback of Python would be no object
+                return Exit.FAILED  # Python's own traceback would break the JSON log
             raise
         under_systemd = logs.is_journal(sys.stderr)
         if logs.is_json():
@@ -123,16 +123,16 @@ def status_of(run: Callable[[], None]) -> int:
         else:
             priority = logs.journal_prefix(logging.CRITICAL) if under_systemd else ""
             print(f"{priority}liftbridge: {printable(str(reason))}", file=sys.stderr)
-        if isinstance(reason, NotTakenError):
-            return Exit.NOT_TAKEN
+        if isinstance(reason, NotAcceptedError):
+            return Exit.NOT_ACCEPTED
         return Exit.USAGE if under_systemd and _is_permanent(reason) else Exit.FAILED
     return Exit.OK
 
 
 def _is_permanent(error: BaseException) -> bool:
-    """Whether a start will fail again until somebody corrects the configuration or the files that it names.
+    """Return whether the start will keep failing until the configuration, or a file it names, is corrected.
 
-    A busy port, a missing address, a full disk and trouble with other servers may pass without that.
+    A busy port, a missing address, a full disk and problems with other servers may resolve themselves.
     """
     cause = error.__cause__
     if isinstance(cause, OSError) and not isinstance(error, ConfigError):
@@ -140,17 +140,17 @@ def _is_permanent(error: BaseException) -> bool:
     return isinstance(error, _PERMANENT_ERRORS) or isinstance(cause, ConfigError)
 
 
-def _tell_defects(error: BaseException) -> None:
-    """Log each exception of a group by itself: a traceback of the tree of tasks ends before it gets there."""
+def _log_crashes(error: BaseException) -> None:
+    """Log each exception of a group separately, since Python truncates deeply nested groups."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
-            _tell_defects(inner)
+            _log_crashes(inner)
     else:
         logging.getLogger("liftbridge").critical("the server has failed", exc_info=error)
 
 
 def _start_error(error: BaseException) -> BaseException | None:
-    """The start-up error in an exception, or None when there is something else in it."""
+    """Return the startup error in an exception or group, or None if it contains any other error."""
     if isinstance(error, BaseExceptionGroup):
         found = [_start_error(inner) for inner in error.exceptions]
         return None if None in found else found[0]

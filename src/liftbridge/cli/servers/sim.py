@@ -1,9 +1,7 @@
-"""`liftbridge sim`: runs the protocol cores under simulated faults, without a server, a network or a disk.
+"""`liftbridge sim`: runs the protocol cores under simulated faults, without a server, network or disk.
 
-It shows whether they work, and repeats failures: a kind, a seed and a profile repeat a run exactly, on any
-machine with the same version.
-
-Exit status: 0 if no failure was found, 1 if one was, 2 if the command line is wrong.
+The same kind, seed and profile reproduce a run exactly, on any machine with the same version. The exit status
+is 0 if no failure was found, 1 if one was found, and 2 if the command line is invalid.
 """
 
 from __future__ import annotations
@@ -14,19 +12,18 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.common.exits import Exit
-from liftbridge.cli.common.session import Parser, add_json
-from liftbridge.cli.common.values import whole
+from liftbridge.admin.errors import Exit
+from liftbridge.cli.common.parsing import CommandParser, integer
+from liftbridge.cli.common.session import add_json
 
 if TYPE_CHECKING:
     from liftbridge.sim.results import Result
 
-_DESCRIPTION = """Run clusters in virtual time while everything goes wrong: messages are lost, late and
-doubled, processes are killed, power fails, disks are damaged, members change. `consensus` is the core that
-the servers agree by, `cluster` is whole servers with replicas and clients. Prints what must not happen and
-has, and how much was simulated: an event is a message that arrives, a disk that has synced, a clock that
-rings, a client's call."""
-# Those of `liftbridge.sim.seeds`, which would load the cores.
+_DESCRIPTION = """Simulate clusters in virtual time under injected faults: lost, delayed and duplicated
+messages, crashes, power failures, disk damage and membership changes. `consensus` runs the Raft core, and
+`cluster` runs whole servers with replicas and clients. The command prints every invariant violation and the
+number of simulated events. An event is a message delivery, a disk sync, a timer or a client call."""
+# Repeated from `liftbridge.sim.seeds`, because importing that module would slow down --help.
 KINDS = {
     "consensus": ("network", "crashes", "power", "members", "snapshots", "everything"),
     "cluster": (
@@ -41,30 +38,38 @@ KINDS = {
         "everything",
     ),
 }
-_SHOWN = 60  # events of the trace, unless all are wanted
+_TRACE_EVENTS_SHOWN = 60  # unless --trace is given
 
 
 def parser() -> argparse.ArgumentParser:
-    sim = Parser(prog="liftbridge sim", description=_DESCRIPTION)
-    sim.add_argument("kind", nargs="?", choices=tuple(KINDS), default="consensus", help="what to run")
+    sim = CommandParser(prog="liftbridge sim", description=_DESCRIPTION)
     sim.add_argument(
-        "--seed", type=whole(0, 2**53), default=0, metavar="N", help="the first seed (default: 0)"
+        "kind",
+        nargs="?",
+        choices=tuple(KINDS),
+        default="consensus",
+        help="what to simulate (default: consensus)",
     )
-    sim.add_argument("--seeds", type=whole(1), default=1, metavar="M", help="how many (default: 1)")
+    sim.add_argument(
+        "--seed", type=integer(0, 2**53), default=0, metavar="N", help="the first seed (default: 0)"
+    )
+    sim.add_argument(
+        "--seeds", type=integer(1), default=1, metavar="M", help="number of seeds to run (default: 1)"
+    )
     sim.add_argument(
         "--profile",
         choices=tuple(dict.fromkeys(name for names in KINDS.values() for name in names)),
-        help="what goes wrong (default: the profiles of the kind take turns)",
+        help="which faults to inject (default: rotate through all profiles of the kind)",
     )
     sim.add_argument(
-        "--trace", action="store_true", help="print the last events, also when nothing was found"
+        "--trace", action="store_true", help="print the last events even if no failure was found"
     )
     add_json(sim)
     sim.set_defaults(run=lambda options: _run(sim, options))
     return sim
 
 
-def _run(parser: Parser, options: argparse.Namespace) -> int:
+def _run(parser: CommandParser, options: argparse.Namespace) -> int:
     from liftbridge.sim.seeds import Sum, runs
 
     if options.profile not in (None, *KINDS[options.kind]):
@@ -79,7 +84,7 @@ def _run(parser: Parser, options: argparse.Namespace) -> int:
             if options.json:
                 print(json.dumps(_as_json(result)), flush=True)
             elif result.problem:
-                print(result.report(None if options.trace else _SHOWN), flush=True)
+                print(result.report(None if options.trace else _TRACE_EVENTS_SHOWN), flush=True)
             elif options.trace:
                 print(*result.trace, sep="\n", flush=True)
     except KeyboardInterrupt:
@@ -87,7 +92,7 @@ def _run(parser: Parser, options: argparse.Namespace) -> int:
         return Exit.INTERRUPTED
     if not options.json:
         print(total.text())
-    # Apart from the rest, which is the same each time.
+    # The rates go to standard error, so that standard output stays deterministic.
     minutes = (time.process_time() - began) / 60
     rates = f"{total.events / minutes / 1e6:.2f} million events, {total.operations / minutes:,.0f} operations"
     print(f"{rates} in a minute of CPU time", file=sys.stderr)

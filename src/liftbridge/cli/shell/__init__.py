@@ -1,1 +1,1 @@
-"""The commands `cheat`, `completion` and `context`."""
+"""The commands that help with typing other commands: `cheat` and `completion`."""

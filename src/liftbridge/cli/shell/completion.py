@@ -1,9 +1,8 @@
-"""`liftbridge completion bash|zsh|fish`: prints a completion script for the shell.
+"""`liftbridge completion`: prints a completion script for bash, zsh or fish.
 
-The script is generated from the parsers of the commands, so it is always complete. It finds the command in
-the typed words, and offers its actions, flags and choices. The program itself provides the names of streams
-and contexts. Others have chosen these names, so no shell evaluates them: every script compares them as data
-and quotes them.
+The script is generated from the commands' parsers, so it always covers every action, flag and choice. It runs
+`liftbridge` to list the names of streams, servers and contexts. These names are untrusted, so every script
+treats them as data and quotes them.
 """
 
 from __future__ import annotations
@@ -11,10 +10,10 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
 
-from liftbridge.cli.common.parsing import SHORT_ACTIONS, Parser
-from liftbridge.cli.flags import SHELLS
+from liftbridge.cli.commands import SHELLS
+from liftbridge.cli.common.parsing import SHORT_ACTIONS, CommandParser
 from liftbridge.cli.shell import completion_scripts as scripts
-from liftbridge.cli.shell.completion_scripts import Command, Flag
+from liftbridge.cli.shell.completion_scripts import CommandSpec, FlagSpec
 
 PROGRAM = "liftbridge"
 
@@ -26,31 +25,31 @@ _EPILOG = """to install it:
 
 
 def parser() -> argparse.ArgumentParser:
-    top = Parser(
+    top = CommandParser(
         prog="liftbridge completion",
-        description="Print a script that completes the commands in a shell.",
+        description="Print a shell completion script.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    top.add_argument("shell", choices=SHELLS)
+    top.add_argument("shell", choices=SHELLS, help="the shell to generate the script for")
     return top
 
 
 def script(
     shell: str,
     parsers: Mapping[str, tuple[argparse.ArgumentParser, str]],
-    flags: list[Flag],
+    flags: list[FlagSpec],
     short: Mapping[str, Sequence[str]],
 ) -> str:
-    """The script for one of `SHELLS`.
+    """Generate the completion script for one of `SHELLS`.
 
-    `parsers` are those of the commands, with what they are for; `flags` those of the program itself; `short`
-    has short names of commands and their actions.
+    `parsers` has the parser and summary of each command, `flags` are the server's flags, and `short` maps
+    each alias to its command and action.
     """
-    root = Command(PROGRAM, "", flags=flags)
+    root = CommandSpec(PROGRAM, "", flags=flags)
     root.actions = [command_of(f"{PROGRAM} {name}", text, parsed) for name, (parsed, text) in parsers.items()]
     text = "start a server; the same as without a command"
-    root.actions.append(Command(f"{PROGRAM} server", text, flags=flags))
+    root.actions.append(CommandSpec(f"{PROGRAM} server", text, flags=flags))
     for name, words in short.items():
         parser, text = parsers[words[0]]
         for word in words[1:]:
@@ -62,15 +61,15 @@ def script(
     return makers[shell](list(_walk(root)))
 
 
-def _walk(command: Command) -> Iterator[Command]:
+def _walk(command: CommandSpec) -> Iterator[CommandSpec]:
     yield command
     for action in command.actions:
         yield from _walk(action)
 
 
-def command_of(path: str, text: str, parsed: argparse.ArgumentParser) -> Command:
-    """What a parser accepts."""
-    command = Command(path, text)
+def command_of(path: str, text: str, parsed: argparse.ArgumentParser) -> CommandSpec:
+    """Describe the actions, flags and arguments that a parser accepts."""
+    command = CommandSpec(path, text)
     for action in parsed._actions:
         if isinstance(action, argparse._SubParsersAction):
             texts = _texts(action)
@@ -88,16 +87,16 @@ def command_of(path: str, text: str, parsed: argparse.ArgumentParser) -> Command
 
 
 def _texts(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> dict[str, str]:
-    """What the actions of a command are for, by all their names."""
+    """Return the help text of each action of a command, by name and by alias."""
     texts = {choice.dest: choice.help or "" for choice in actions._choices_actions}
     return texts | {short: texts[name] for name, short in SHORT_ACTIONS.items() if name in texts}
 
 
-def _flag(action: argparse.Action) -> Flag:
+def _flag(action: argparse.Action) -> FlagSpec:
     none = action.nargs == 0
     text = (action.help or "").split(";")[0]
     takes = "" if none else _takes(action)
-    return Flag(tuple(action.option_strings), text, takes, tuple(map(str, action.choices or ())))
+    return FlagSpec(tuple(action.option_strings), text, takes, tuple(map(str, action.choices or ())))
 
 
 def _takes(action: argparse.Action) -> str:

@@ -1,8 +1,8 @@
-"""The templates of the completion scripts for each shell, and the data that `completion.py` fills in.
+"""The completion script templates for each shell, and the data that `completion.py` fills in.
 
-Invariant: nothing from a server or a file is ever evaluated. bash reads names line by line and quotes them
-(`compgen -W` would run a `$(...)` in a name). `compadd` of zsh and `complete -a` of fish treat names as plain
-text.
+Invariant: nothing that comes from a server or a file is ever evaluated. bash reads names line by line and
+quotes them, because `compgen -W` would run a `$(...)` in a name. zsh's `compadd` and fish's `complete -a`
+treat names as plain text.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-# A server that is not there must not stop anybody's typing for long.
-_NAMES = {
+# The commands that list names to complete. The timeout keeps an unreachable server from blocking the shell.
+_NAME_COMMANDS = {
     "stream": "liftbridge stream list --timeout 2 2>/dev/null </dev/null",
     "context": "liftbridge context list 2>/dev/null",
     "broker": "liftbridge cluster brokers --timeout 2 2>/dev/null </dev/null",
@@ -20,40 +20,40 @@ _NAMES = {
 
 
 @dataclass(frozen=True)
-class Flag:
-    """A flag in all its spellings."""
+class FlagSpec:
+    """A flag as shell completion sees it."""
 
     spellings: tuple[str, ...]
     help: str
     takes: str = ""
-    """What its value is: empty for none, `any`, `file`, `stream`, `context`, `broker`, `choices`."""
+    """The kind of value: `any`, `file`, `stream`, `context`, `broker` or `choices`; empty for a switch."""
     choices: tuple[str, ...] = ()
 
 
 @dataclass
-class Command:
-    """A command or action, and what can stand behind it."""
+class CommandSpec:
+    """A command or action as shell completion sees it, with the words that may follow it."""
 
     path: str
-    """Such as `liftbridge stream create`."""
+    """The full command, such as `liftbridge stream create`."""
     help: str
-    flags: list[Flag] = field(default_factory=list)
+    flags: list[FlagSpec] = field(default_factory=list)
     takes: list[str] = field(default_factory=list)
-    """What its arguments are, as `Flag.takes`."""
+    """The kind of each positional argument, as in `FlagSpec.takes`."""
     choices: tuple[str, ...] = ()
-    """Those of an argument that has choices."""
-    actions: list[Command] = field(default_factory=list)
+    """The allowed values of the positional argument that has choices."""
+    actions: list[CommandSpec] = field(default_factory=list)
 
 
 def _quoted(words: Iterable[str]) -> str:
     return " ".join(shlex.quote(word) for word in words)
 
 
-def _paths(commands: Sequence[Command]) -> list[str]:
+def _paths(commands: Sequence[CommandSpec]) -> list[str]:
     return [command.path for command in commands[1:]]
 
 
-def _actions(command: Command) -> list[str]:
+def _actions(command: CommandSpec) -> list[str]:
     return [action.path.rpartition(" ")[2] for action in command.actions]
 
 
@@ -62,7 +62,7 @@ def _actions(command: Command) -> list[str]:
 _BASH = """\
 # Completion of liftbridge for bash, made by `liftbridge completion bash`.
 
-# Offers those lines of the input that begin with what was typed, quoted: a name is never evaluated.
+# Offer the input lines that start with the current word. They are quoted, and never evaluated.
 _liftbridge_offer() {
     local word
     while IFS= read -r word; do
@@ -103,7 +103,7 @@ complete -o default -F _liftbridge liftbridge
 """
 
 
-def bash(commands: Sequence[Command]) -> str:
+def bash(commands: Sequence[CommandSpec]) -> str:
     values, flags, words = [], [], []
     for command in commands:
         for flag in command.flags:
@@ -124,7 +124,7 @@ def bash(commands: Sequence[Command]) -> str:
         "@FLAGS@": "\n".join(flags),
         "@WORDS@": "\n".join(words),
     }
-    return _filled(_BASH, parts)
+    return _fill_template(_BASH, parts)
 
 
 def _bash_words(words: Iterable[str]) -> str:
@@ -134,9 +134,9 @@ def _bash_words(words: Iterable[str]) -> str:
 def _bash_offer(takes: str, choices: Iterable[str]) -> str:
     if takes == "choices":
         return _bash_words(choices) + "; "
-    if takes in _NAMES:
-        return f"_liftbridge_offer < <({_NAMES[takes]} | cut -f1); "
-    return ""  # with nothing to offer, bash offers files
+    if takes in _NAME_COMMANDS:
+        return f"_liftbridge_offer < <({_NAME_COMMANDS[takes]} | cut -f1); "
+    return ""  # bash falls back to file names
 
 
 # -- zsh -----------------------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ fi
 """
 
 
-def zsh(commands: Sequence[Command]) -> str:
+def zsh(commands: Sequence[CommandSpec]) -> str:
     values, flags, words = [], [], []
     for command in commands:
         for flag in command.flags:
@@ -201,7 +201,7 @@ def zsh(commands: Sequence[Command]) -> str:
         "@FLAGS@": "\n".join(flags),
         "@WORDS@": "\n".join(words),
     }
-    return _filled(_ZSH, parts)
+    return _fill_template(_ZSH, parts)
 
 
 def _zsh_described(word: str, text: str) -> str:
@@ -211,8 +211,8 @@ def _zsh_described(word: str, text: str) -> str:
 def _zsh_offer(takes: str, choices: Iterable[str]) -> str:
     if takes == "choices":
         return f"compadd -- {_quoted(choices)}"
-    if takes in _NAMES:
-        return f'compadd -- ${{(f)"$({_NAMES[takes]} | cut -f1)"}}'
+    if takes in _NAME_COMMANDS:
+        return f'compadd -- ${{(f)"$({_NAME_COMMANDS[takes]} | cut -f1)"}}'
     return "_files" if takes == "file" else ":"
 
 
@@ -223,7 +223,7 @@ _FISH = """\
 
 set -g __liftbridge_paths @PATHS@
 
-# Whether what was typed so far is this command.
+# Test whether the command line so far is the given command.
 function __liftbridge_at
     set -l at liftbridge
     for word in (commandline -opc)[2..-1]
@@ -240,7 +240,7 @@ complete -c liftbridge -f
 """
 
 
-def fish(commands: Sequence[Command]) -> str:
+def fish(commands: Sequence[CommandSpec]) -> str:
     lines = []
     for command in commands:
         begin = f"complete -c liftbridge -n {_fish_quoted(f'__liftbridge_at {_fish_quoted(command.path)}')}"
@@ -257,10 +257,10 @@ def fish(commands: Sequence[Command]) -> str:
         "@PATHS@": " ".join(map(_fish_quoted, _paths(commands))),
         "@LINES@": "\n".join(lines),
     }
-    return _filled(_FISH, parts)
+    return _fill_template(_FISH, parts)
 
 
-def _fish_flag(flag: Flag) -> str:
+def _fish_flag(flag: FlagSpec) -> str:
     forms = [f"-s {form[1:]}" if len(form) == 2 else f"-l {form[2:]}" for form in flag.spellings]
     words = " ".join(forms)
     if flag.takes == "file":
@@ -275,8 +275,8 @@ def _fish_flag(flag: Flag) -> str:
 def _fish_offer(takes: str, choices: Iterable[str]) -> str:
     if takes == "choices":
         return f"-a {_fish_quoted(' '.join(choices))}"
-    if takes in _NAMES:
-        return f"-a {_fish_quoted(f'({_NAMES[takes]} | cut -f1)')}"
+    if takes in _NAME_COMMANDS:
+        return f"-a {_fish_quoted(f'({_NAME_COMMANDS[takes]} | cut -f1)')}"
     return "-F" if takes == "file" else ""
 
 
@@ -289,7 +289,7 @@ def _fish_quoted(text: str) -> str:
     return f"'{escaped}'"
 
 
-def _filled(template: str, parts: dict[str, str]) -> str:
+def _fill_template(template: str, parts: dict[str, str]) -> str:
     for mark, text in parts.items():
         template = template.replace(mark, text)
     return template

@@ -1,1 +1,1 @@
-"""The commands `stream` and `top`."""
+"""The `stream` command and its actions."""

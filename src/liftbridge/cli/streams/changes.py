@@ -6,36 +6,32 @@ import argparse
 from contextlib import suppress
 from datetime import datetime, timedelta
 
-from liftbridge.cli.common.deferred import lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, plain
-from liftbridge.cli.common.session import confirm, run
-from liftbridge.cli.common.values import argument, stop_position, subject_list
-from liftbridge.cli.streams.settings import (
-    EDITABLE,
-    add_settings,
-    duration_text,
-    settings_document,
-    shown_settings,
-)
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.values import stop_position, subject_list
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.common.parsing import argument
+from liftbridge.cli.common.session import add_yes, run_confirmed
+from liftbridge.cli.streams.settings import EDITABLE, add_settings, settings_document, shown_settings
+from liftbridge.util.formatting import duration_text
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 _NAMES = [name.replace("_", "-") for name in EDITABLE]
 
 
 def add_edit(parser: argparse.ArgumentParser) -> None:
-    """Add the flags of `edit`."""
     parser.add_argument(
         "--reset",
         action="append",
         default=[],
         choices=_NAMES,
         metavar="SETTING",
-        help="follow the server's configuration again, such as `--reset retention-max-age`; may be repeated",
+        help="reset a setting to the server's default, such as `--reset retention-max-age`; may be repeated",
     )
     for flag, text in (
-        ("--add-subject", "record this NATS subject, too"),
-        ("--remove-subject", "record this subject no more; its messages stay"),
+        ("--add-subject", "also record this NATS subject"),
+        ("--remove-subject", "stop recording this subject, but keep its messages"),
     ):
         parser.add_argument(
             flag,
@@ -44,16 +40,16 @@ def add_edit(parser: argparse.ArgumentParser) -> None:
             metavar="SUBJECT",
             help=f"{text}; may be repeated",
         )
-    add_settings(parser, text="What is left out stays as it is.", create=False)
+    add_settings(parser, text="Settings that are not given stay unchanged.", create=False)
 
 
-async def edit(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     """Change settings and subjects, and print those that have changed."""
     changes = {name: getattr(options, name) for name in EDITABLE if getattr(options, name) is not None}
     reset = [name.replace("-", "_") for name in options.reset]
     added, removed = options.add_subject or [], options.remove_subject or []
     if not (changes or reset or added or removed):
-        raise CommandError("say what to change, such as --retention-max-age 7d", Exit.USAGE)
+        raise CommandError("name a setting to change, such as --retention-max-age 7d", Exit.USAGE)
     if removed:
         await _check_recorded(client, options.name, removed)
     settings = await client.cluster.edit_stream(
@@ -81,9 +77,11 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: Output) -
             output.line(f"    {flag} {value}{' (as the server has it)' if whose == 'server' else ''}")
 
 
-async def _note_delayed_jobs(client: lc.Client, output: Output, name: str, retention: timedelta) -> None:
+async def _note_delayed_jobs(
+    client: lc.Client, output: CommandOutput, name: str, retention: timedelta
+) -> None:
     """Warn if the new retention removes delayed jobs before they are due."""
-    with suppress(lc.RpcError):  # the server may have no queues, or the client no right to see them
+    with suppress(lc.RpcError):  # the server may not support queues, or the client may lack permission
         for queue in await client.cluster.queues(name):
             if (delay := timedelta(seconds=queue.longest_delay)) > retention:
                 output.note(
@@ -93,7 +91,7 @@ async def _note_delayed_jobs(client: lc.Client, output: Output, name: str, reten
 
 
 async def _check_recorded(client: lc.Client, name: str, subjects: list[str]) -> None:
-    """Raise CommandError for a subject that a stream lacks. Servers accept it, because calls are repeated."""
+    """Raise CommandError if the stream lacks a subject. Servers accept that case so that retries are safe."""
     recorded = (await client.stream(name)).subjects
     for subject in subjects:
         if subject not in recorded:
@@ -102,17 +100,16 @@ async def _check_recorded(client: lc.Client, name: str, subjects: list[str]) -> 
 
 
 def add_purge(parser: argparse.ArgumentParser) -> None:
-    """Add the flags of `purge`."""
     limit = parser.add_mutually_exclusive_group(required=True)
     limit.add_argument(
         "--before",
         type=argument(_limit),
         metavar="OFFSET|TIME",
-        help="remove messages with lower offsets, or older ones, such as '7d ago'",
+        help="remove the messages before this offset or time, such as '7d ago'",
     )
     limit.add_argument("--all", action="store_true", help="remove all messages")
-    parser.add_argument("--dry-run", action="store_true", help="only tell what would be removed")
-    parser.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    parser.add_argument("--dry-run", action="store_true", help="only show what would be removed")
+    add_yes(parser)
 
 
 def _limit(text: str) -> int | datetime | lc.Timestamp:
@@ -123,15 +120,11 @@ def _limit(text: str) -> int | datetime | lc.Timestamp:
 
 
 def purge_command(options: argparse.Namespace) -> int:
-    """Ask, unless it is a dry run, and purge."""
-    refusal = None
-    if not options.dry_run:
-        what = "all messages" if options.all else "these messages"
-        refusal = confirm(options, f"Remove {what} of stream {plain(options.name)}?", "removed")
-    return run(options, _purge, short=True) if refusal is None else refusal
+    question = f"Remove {'all' if options.all else 'these'} messages of stream {plain(options.name)}?"
+    return run_confirmed(options, _purge, None if options.dry_run else question, "removed")
 
 
-async def _purge(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _purge(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     before = options.before
     purged = await client.cluster.purge_stream(
         options.name,

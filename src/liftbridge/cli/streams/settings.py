@@ -1,4 +1,4 @@
-"""The settings of a stream on the command line: their flags, and how they are shown."""
+"""The command-line flags for stream settings, and the display of their values."""
 
 from __future__ import annotations
 
@@ -7,59 +7,61 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from liftbridge.cli.common.values import argument, duration, size, whole
+from liftbridge.admin.formatting import size_text
+from liftbridge.admin.values import duration, size
+from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.protocol.stream_settings import SETTINGS, Setting
 from liftbridge.util.formatting import duration_text as duration_text
 
 if TYPE_CHECKING:
     from liftbridge.client import StreamSettings
 
-WHOLE_FILES = (
-    "Retention deletes whole files, the oldest first, and never the one that is written to. So a stream may "
-    "keep more than its limits say: up to --segment-max-bytes, messages up to twice as old. Smaller files "
-    "make the limits more exact."
+_RETENTION_HELP = (
+    "Retention deletes whole segment files, oldest first, and never the active one. A stream may therefore "
+    "exceed its size limit by up to --segment-max-bytes, and keep messages up to twice the maximum age. "
+    "Smaller segments make the limits more precise."
 )
 
 # Numbers come first, then switches, then words.
-_SHOWN = sorted(
+_FLAG_SETTINGS = sorted(
     (setting for setting in SETTINGS.values() if setting.help),
     key=lambda setting: {"switch": 1, "word": 2}.get(setting.kind, 0),
 )
-EDITABLE = tuple(setting.name for setting in _SHOWN if not setting.fixed)
-"""The names of the settings that can be changed later."""
-CREATABLE = (*EDITABLE, *(setting.name for setting in _SHOWN if setting.fixed))
+EDITABLE = tuple(setting.name for setting in _FLAG_SETTINGS if not setting.fixed)
+"""The names of the settings that can be changed after a stream is created."""
+CREATABLE = (*EDITABLE, *(setting.name for setting in _FLAG_SETTINGS if setting.fixed))
 
 
 def add_settings(parser: argparse.ArgumentParser, *, text: str, create: bool) -> None:
-    """Add the flags of settings. `text` says what holds without a flag."""
-    group = parser.add_argument_group("settings", f"{text} {WHOLE_FILES}")
-    for setting in _SHOWN:
+    """Add a flag for each stream setting. `text` explains what applies when a flag is omitted."""
+    group = parser.add_argument_group("settings", f"{text} {_RETENTION_HELP}")
+    for setting in _FLAG_SETTINGS:
         if create or not setting.fixed:
             flag = f"--{setting.name.replace('_', '-')}"
             group.add_argument(flag, help=setting.help, **_argument(setting))
 
 
 def _argument(setting: Setting) -> dict[str, Any]:
-    """How argparse reads the flag of a setting."""
+    """Return the `add_argument` keywords for a setting's flag."""
     if setting.kind == "switch":
         return {"action": argparse.BooleanOptionalAction}
     if setting.kind == "word":
         return {"choices": tuple(setting.words)}
-    types = {"size": argument(size), "duration": argument(duration), "number": whole(0, setting.maximum)}
+    types = {"size": argument(size), "duration": argument(duration), "number": integer(0, setting.maximum)}
     return {"type": types[setting.kind], "metavar": "N" if setting.kind == "number" else setting.kind.upper()}
 
 
 def shown_settings(settings: StreamSettings) -> Iterator[tuple[str, str, str]]:
-    """Yield the known settings: the name of the flag, the value, and whose it is."""
+    """Yield each known setting's flag name, its value, and whether the stream or the server sets it."""
     for name in CREATABLE:
         value = getattr(settings, name)
         if value is not None:
             whose = "stream" if name in settings.own else "server"
-            yield name.replace("_", "-"), _shown(SETTINGS[name], value), whose
+            yield name.replace("_", "-"), _value_text(SETTINGS[name], value), whose
 
 
 def settings_document(settings: StreamSettings) -> dict[str, object]:
-    """The settings as JSON: times in milliseconds."""
+    """Convert the settings to JSON, with durations in milliseconds."""
     found: dict[str, object] = {}
     for name in CREATABLE:
         value = getattr(settings, name)
@@ -67,19 +69,10 @@ def settings_document(settings: StreamSettings) -> dict[str, object]:
     return found | {"own": sorted(settings.own)}
 
 
-def _shown(setting: Setting, value: Any) -> str:
+def _value_text(setting: Setting, value: Any) -> str:
     if setting.kind == "switch":
         return "yes" if value else "no"
     if not value and (setting.kind == "duration" or setting.unlimited):
         return "no limit" if setting.unlimited else setting.zero
     texts: dict[str, Callable[[Any], str]] = {"duration": duration_text, "size": size_text}
     return texts.get(setting.kind, str)(value)
-
-
-def size_text(value: int) -> str:
-    """A number of bytes with a unit: exact if it is a whole number of units, else rounded."""
-    for unit, length in (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if value >= length:
-            number = value / length
-            return f"{value // length}{unit}" if value % length == 0 else f"{number:.1f}{unit}"
-    return f"{value}B"

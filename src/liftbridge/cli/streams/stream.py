@@ -1,9 +1,7 @@
-"""`liftbridge stream`: creates, lists, deletes, pauses and resumes streams, and makes them readonly.
+"""`liftbridge stream`: the parser of all stream actions, and the simple actions themselves.
 
-`stream_info.py` shows a stream, `stream_changes.py` edits and purges one, and `stream_copy.py` copies one.
-
-The API has no call that resumes a partition. But a subscription can request it, without writing to the log.
-So `resume` opens a subscription at the end of the partition, and closes it when it is active.
+The API has no call that resumes a partition, but a subscription can request a resume without writing to the
+log. `resume` therefore opens a subscription at the end of the partition and closes it once it is active.
 """
 
 from __future__ import annotations
@@ -14,62 +12,64 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from liftbridge.cli.common.deferred import lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, plain, time_as_text
-from liftbridge.cli.common.session import (
-    Parser,
-    add_call,
-    add_connection,
-    add_partitions,
-    completes,
-    confirm,
-    run,
-)
-from liftbridge.cli.common.values import argument, subject_list, whole
-from liftbridge.cli.publishing.publish_again import add_publish_again
-from liftbridge.cli.streams.changes import add_edit, add_purge, edit, purge_command
-from liftbridge.cli.streams.contents import (
-    Partition,
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import more_subjects, plain
+from liftbridge.admin.streams.contents import (
+    PartitionSummary,
     count_cell,
-    fetch,
+    fetch_contents,
     offset_count,
     partitions_of,
     problem_of,
     state_of,
 )
+from liftbridge.admin.values import subject_list
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
+from liftbridge.cli.common.session import (
+    add_client_action,
+    add_connection,
+    add_partitions,
+    add_yes,
+    completes,
+    run_confirmed,
+)
+from liftbridge.cli.streams.changes import add_edit, add_purge, edit, purge_command
+from liftbridge.cli.streams.copy import add_copy
 from liftbridge.cli.streams.erasure import add_delete_message
-from liftbridge.cli.streams.info import more_subjects, show
+from liftbridge.cli.streams.info import show
+from liftbridge.cli.streams.publish_again import add_publish_again
 from liftbridge.cli.streams.readers import show_readers
 from liftbridge.cli.streams.settings import CREATABLE, add_settings
-from liftbridge.cli.transfer.stream_copy import add_copy
+from liftbridge.util.formatting import time_as_text
 from liftbridge.util.words import RESERVED_NAMES
 
 
 def parser() -> argparse.ArgumentParser:
-    top = Parser(prog="liftbridge stream", description="Create, look at and change streams.")
+    top = CommandParser(prog="liftbridge stream", description="Create, inspect and change streams.")
     actions = top.add_subparsers(metavar="ACTION", required=True)
-    _add_create(actions.add_parser("create", help="create a stream on NATS subjects"))
+    _add_create(actions.add_parser("create", help="create a stream that records NATS subjects"))
 
     listing = actions.add_parser("list", help="list the streams")
-    listing.add_argument("--all", action="store_true", help="the server's own streams, too")
-    add_call(listing, _list)
+    listing.add_argument("--all", action="store_true", help="include the server's internal streams")
+    add_client_action(listing, _list)
 
     info = actions.add_parser("info", help="show a stream, its settings and its partitions")
     _add_name(info)
-    add_call(info, show)
+    add_client_action(info, show)
 
-    readers = actions.add_parser("readers", help="show who reads a stream, in each partition")
+    readers = actions.add_parser("readers", help="show the readers of each partition and their lag")
     _add_name(readers)
     add_partitions(readers)
-    add_call(readers, show_readers)
+    add_client_action(readers, show_readers)
 
-    change = actions.add_parser("edit", help="change settings and subjects of a stream")
+    change = actions.add_parser("edit", help="change the settings and subjects of a stream")
     _add_name(change)
     add_edit(change)
-    add_call(change, edit)
+    add_client_action(change, edit)
 
-    clear = actions.add_parser("purge", help="remove the oldest messages of a stream, or all")
+    clear = actions.add_parser("purge", help="remove the oldest messages of a stream, or all of them")
     _add_name(clear)
     add_partitions(clear)
     add_purge(clear)
@@ -80,7 +80,9 @@ def parser() -> argparse.ArgumentParser:
     _add_name(erase)
     add_delete_message(erase)
 
-    add_copy(actions.add_parser("copy", help="copy a stream with its offsets, also to another cluster"))
+    add_copy(
+        actions.add_parser("copy", help="copy a stream with its offsets, within a cluster or to another one")
+    )
 
     again = actions.add_parser("publish-again", help="publish a stored message as a new one")
     _add_name(again)
@@ -88,64 +90,68 @@ def parser() -> argparse.ArgumentParser:
 
     delete = actions.add_parser("delete", help="delete a stream and its messages")
     _add_name(delete)
-    delete.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    add_yes(delete)
     delete.set_defaults(run=_delete_command)
     add_connection(delete)
 
     pause = actions.add_parser(
-        "pause", help="record nothing until a publish, a subscription or a worker resumes it"
+        "pause", help="stop recording until a publish, a subscription or a worker resumes the stream"
     )
     _add_name(pause)
     add_partitions(pause)
     pause.add_argument(
-        "--resume-all", action="store_true", help="a publish to one partition resumes all that are paused"
+        "--resume-all",
+        action="store_true",
+        help="let a publish to one partition resume all paused partitions",
     )
-    add_call(pause, _pause)
+    add_client_action(pause, _pause)
 
-    resume = actions.add_parser("resume", help="resume what is paused")
+    resume = actions.add_parser("resume", help="resume paused partitions")
     _add_name(resume)
     add_partitions(resume)
-    add_call(resume, _resume)
+    add_client_action(resume, _resume)
 
-    readonly = actions.add_parser("readonly", help="refuse new messages")
+    readonly = actions.add_parser("readonly", help="make a stream refuse new messages")
     _add_name(readonly)
     add_partitions(readonly)
-    readonly.add_argument("--off", action="store_true", help="accept messages again")
-    add_call(readonly, _readonly)
+    readonly.add_argument("--off", action="store_true", help="make the stream writable again")
+    add_client_action(readonly, _readonly)
     return top
 
 
 def _add_create(create: argparse.ArgumentParser) -> None:
-    create.add_argument("name")
+    create.add_argument("name", help="name of the stream")
     create.add_argument(
         "--subject",
         action="extend",
         type=argument(subject_list),
         help="NATS subject to record, wildcards allowed; may be repeated (default: the name)",
     )
-    create.add_argument("--partitions", type=whole(1), default=1, metavar="N", help="(default: 1)")
+    create.add_argument(
+        "--partitions", type=integer(1), default=1, metavar="N", help="number of partitions (default: 1)"
+    )
     create.add_argument(
         "--replication-factor",
-        type=whole(-1),
+        type=integer(-1),
         default=1,
         metavar="N",
-        help="copies, -1 for one on every server",
+        help="replicas of each partition, or -1 for one on every server (default: 1)",
     )
     create.add_argument("--group", default="", help="load-balance group (NATS queue group)")
     create.add_argument(
         "--if-not-exists",
         action="store_true",
-        help="an existing stream is no error, unless it lacks a subject; it stays as it is",
+        help="succeed without changes if the stream exists and records all given subjects",
     )
-    add_settings(create, text="What is left out is as the server has it.", create=True)
-    add_call(create, _create)
+    add_settings(create, text="Settings that are not given follow the server's configuration.", create=True)
+    add_client_action(create, _create)
 
 
 def _add_name(action: argparse.ArgumentParser) -> None:
     completes(action.add_argument("name", help="name of the stream"), "stream")
 
 
-async def _create(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _create(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     subjects = list(dict.fromkeys(options.subject or [options.name]))
     created = await client.create_stream(
         options.name,
@@ -169,12 +175,12 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Output
     )
 
 
-async def _list(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _list(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     found = (await client.metadata()).streams.values()
     streams = sorted(
         (info for info in found if options.all or info.name not in RESERVED_NAMES), key=lambda info: info.name
     )
-    contents = await fetch(client)
+    contents = await fetch_contents(client)
     documents = [_document(info, partitions_of(info, contents)) for info in streams]
     for info, document in zip(streams, documents, strict=True):
         output.document(document | more_subjects(info.subjects))
@@ -186,11 +192,11 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: Output) 
         "problem": lambda text: text or "-",
     }
     rows = [[texts.get(name, str)(value) for name, value in each.items()] for each in documents]
-    output.table(headings, rows, "There are no streams; `liftbridge stream create NAME` makes one.")
+    output.table(headings, rows, "There are no streams; `liftbridge stream create NAME` creates one.")
 
 
-def _document(info: lc.StreamInfo, partitions: list[Partition]) -> dict[str, Any]:
-    """A stream in the list, as JSON. The columns for people have the same order."""
+def _document(info: lc.StreamInfo, partitions: list[PartitionSummary]) -> dict[str, Any]:
+    """Convert a stream to its JSON object in `stream list`. The table's columns follow the same order."""
     return {
         "stream": info.name,
         "subject": info.subject,
@@ -203,19 +209,19 @@ def _document(info: lc.StreamInfo, partitions: list[Partition]) -> dict[str, Any
 
 
 def _delete_command(options: argparse.Namespace) -> int:
-    refusal = confirm(options, f"Delete stream {plain(options.name)} and all its messages?", "deleted")
-    return run(options, _delete, short=True) if refusal is None else refusal
+    question = f"Delete stream {plain(options.name)} and all its messages?"
+    return run_confirmed(options, _delete, question, "deleted")
 
 
-async def _delete(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _delete(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     await client.delete_stream(options.name)
     output.result(f"stream {plain(options.name)} is deleted", {"stream": options.name, "deleted": True})
 
 
-async def _pause(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _pause(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     await client.pause_stream(options.name, options.partition, resume_all=options.resume_all)
-    output.result(f"{_what(options)} paused", _changed(options, paused=True))
-    with suppress(lc.RpcError):  # the server may have no queues, or the client no right to see them
+    output.result(f"{_selection_text(options)} paused", _changed(options, paused=True))
+    with suppress(lc.RpcError):  # the server may not support queues, or the client may lack permission
         for queue in await client.cluster.queues(options.name):
             command = shlex.join(("liftbridge", "queue", "pause", queue.stream, "--group", queue.group))
             output.note(
@@ -223,7 +229,7 @@ async def _pause(options: argparse.Namespace, client: lc.Client, output: Output)
             )
 
 
-async def _resume(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _resume(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     info = await client.stream(options.name)
     wanted = options.partition or sorted(info.partitions)
     for number in wanted:
@@ -234,17 +240,21 @@ async def _resume(options: argparse.Namespace, client: lc.Client, output: Output
     for number in paused:
         async with client.subscribe(options.name, number, start="new", resume=True):
             pass
-    text = f"{_what(options)} resumed" if paused else f"nothing of stream {plain(options.name)} was paused"
+    text = (
+        f"{_selection_text(options)} resumed"
+        if paused
+        else f"nothing of stream {plain(options.name)} was paused"
+    )
     output.result(text, {"stream": options.name, "partitions": wanted, "resumed": paused})
 
 
-async def _readonly(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _readonly(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     await client.set_readonly(options.name, options.partition, readonly=not options.off)
-    text = f"{_what(options)} {'writable' if options.off else 'read-only'}"
+    text = f"{_selection_text(options)} {'writable' if options.off else 'read-only'}"
     output.result(text, _changed(options, readonly=not options.off))
 
 
-def _what(options: argparse.Namespace) -> str:
+def _selection_text(options: argparse.Namespace) -> str:
     if not options.partition:
         return f"stream {plain(options.name)} is"
     numbers = ", ".join(str(number) for number in options.partition)

@@ -1,1 +1,1 @@
-"""Commands that copy streams: `backup`, `restore`, `mirror`, `import` and `stream copy`."""
+"""The commands that move streams in and out of a cluster: `backup`, `restore`, `mirror` and `import`."""

@@ -1,101 +1,62 @@
-"""`liftbridge backup`: writes streams to a file or to object storage, while the cluster runs.
+"""`liftbridge backup`: writes streams to a file or to object storage while the cluster runs.
 
-A new file gets its name when it is complete and was read again, so an interrupted backup leaves an older one
-untouched. A file that lacks something gets another name, so that it never replaces one that has more. With
---all, a stream that was deleted meanwhile does not count as lacking.
+With --all, a stream that is deleted during the backup does not make the backup incomplete.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from liftbridge.admin.backup_files import write_backup, write_backup_file
+from liftbridge.admin.deferred import lc, trio
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.values import check_text
 from liftbridge.backup import is_url
 from liftbridge.backup.reporting import BackupError
-from liftbridge.cli.common.deferred import lc, trio
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, counted, note, plain
-from liftbridge.cli.common.session import Parser, add_connection, completes, run
-from liftbridge.cli.common.values import argument, check_text, whole
-from liftbridge.util.private_files import open_private
-from liftbridge.util.progress import ProgressBar
+from liftbridge.cli.common.output import CommandOutput, TerminalReporter
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
+from liftbridge.cli.common.session import add_connection, completes, run
+from liftbridge.util.formatting import counted
 from liftbridge.util.words import RESERVED_NAMES
 
 if TYPE_CHECKING:
-    from liftbridge.backup.export import Export
     from liftbridge.backup.file_format import Writable
 
 
-class Terminal:
-    """The `Reporter` of the commands. It writes to standard error."""
-
-    def __init__(self, write_note: Callable[[str], None] = note) -> None:
-        self._write_note = write_note
-
-    def note(self, text: str) -> None:
-        self._write_note(text)
-
-    @contextmanager
-    def progress(self, total: int, label: str) -> Iterator[Callable[[int], None]]:
-        done = 0
-
-        def advance(count: int) -> None:
-            nonlocal done
-            done += count
-            bar.update(done)
-
-        with ProgressBar(
-            total, label, tell=lambda done, of: self.note(f"{done} of {of} messages are done")
-        ) as bar:
-            yield advance
-
-
 def parser() -> argparse.ArgumentParser:
-    top = Parser(
+    top = CommandParser(
         prog="liftbridge backup",
-        description="Write streams to a file or to object storage: messages, settings, positions of "
-        "consumers and groups, work queues and dead letters.",
-        epilog="`liftbridge restore FILE` brings them back.",
+        description="Back up streams to a file or to object storage, including their messages, settings, "
+        "consumer positions, work queues and dead letters.",
+        epilog="`liftbridge restore FILE` restores a backup.",
     )
-    completes(
-        top.add_argument(
-            "streams", metavar="STREAM", nargs="*", type=argument(check_text), help="name of a stream"
-        ),
-        "stream",
+    streams = top.add_argument(
+        "streams", metavar="STREAM", nargs="*", type=argument(check_text), help="stream name"
     )
-    top.add_argument("--all", action="store_true", help="all streams")
-    completes(
-        top.add_argument(
-            "--output",
-            "-o",
-            metavar="FILE",
-            required=True,
-            help="the file to write, - for standard output, or s3://BUCKET/PATH for incremental backups",
-        ),
-        "file",
-    )
+    completes(streams, "stream")
+    top.add_argument("--all", action="store_true", help="back up all streams")
+    text = "the file to write, - for standard output, or s3://BUCKET/PATH for incremental backups"
+    completes(top.add_argument("--output", "-o", metavar="FILE", required=True, help=text), "file")
     stored = top.add_argument_group("object storage")
     stored.add_argument(
-        "--keep", type=whole(1), metavar="N", help="afterwards delete all but the newest N complete backups"
+        "--keep", type=integer(1), metavar="N", help="afterwards delete all but the newest N complete backups"
     )
-    stored.add_argument("--full", action="store_true", help="send everything, not only what is new")
+    stored.add_argument(
+        "--full", action="store_true", help="upload all messages, not only those since the last backup"
+    )
     add_connection(top)
-    top.set_defaults(run=_run)
+    top.set_defaults(run=lambda options: run(options, _backup))
     return top
 
 
-def _run(options: argparse.Namespace) -> int:
-    return run(options, _backup)
-
-
-async def _backup(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _backup(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     from liftbridge.backup.file_format import BackupFileError
 
-    names = await _chosen(options, client)
+    names = await _selected_streams(options, client)
     if is_url(options.output):
         await _to_storage(options, client, output, names)
         return
@@ -111,26 +72,15 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Output
         if path.exists() and not path.is_file():
             await _to_device(options, client, path, names)
             return
-        # Whoever has a link to the newest backup keeps it.
-        written = Path(os.path.realpath(path)) if path.is_symlink() else path
-        unfinished = written.with_name(f"{written.name}.unfinished")
-        with open_private(unfinished, replaced=written) as file:
-            try:
-                backup = await _write(client, file, names)
-                await trio.to_thread.run_sync(_sync_and_check, file, unfinished)
-                fault = backup.fault(deletions=not options.all)
-                kept = written if fault is None else written.with_name(f"{written.name}.incomplete")
-                unfinished.replace(kept)
-            except BaseException:
-                with suppress(OSError):
-                    unfinished.unlink()
-                raise
+        backup, kept = await write_backup_file(
+            client, names, path, TerminalReporter(), deletions=not options.all
+        )
     except (OSError, BackupFileError) as error:
-        if isinstance(error, lc.LiftbridgeError):  # some of them are OSErrors, too
+        if isinstance(error, lc.LiftbridgeError):  # some client errors are also OSErrors
             raise
         why = error.strerror if isinstance(error, OSError) else None
         raise CommandError(f"{path} was not written: {why or error}") from error
-    if fault is not None:
+    if fault := backup.fault(deletions=not options.all):
         raise BackupError(f"{fault}; everything else is in {kept}", fault.failure)
     count, size = backup.messages, path.stat().st_size
     output.result(
@@ -140,7 +90,7 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Output
 
 
 async def _to_storage(
-    options: argparse.Namespace, client: lc.Client, output: Output, names: Sequence[str]
+    options: argparse.Namespace, client: lc.Client, output: CommandOutput, names: Sequence[str]
 ) -> None:
     from liftbridge.backup.objects.upload import back_up
 
@@ -148,7 +98,7 @@ async def _to_storage(
         options.output,
         client,
         names,
-        Terminal(),
+        TerminalReporter(),
         full=options.full,
         keep=options.keep,
         deletions=not options.all,
@@ -177,53 +127,42 @@ async def _to_storage(
 async def _to_device(
     options: argparse.Namespace, client: lc.Client, path: Path, names: Sequence[str]
 ) -> None:
-    """Write a backup to a named pipe or a device. A file with its name would replace it."""
+    """Write a backup directly to a named pipe or a device, which a renamed file would replace."""
 
     def opened() -> BinaryIO:
         return path.open("wb")
 
-    # A pipe waits for its reader.
+    # Opening a named pipe blocks until it has a reader.
     with await trio.to_thread.run_sync(opened, abandon_on_cancel=True) as file:
-        await _write_once(options, client, file, names)
+        await _write_unverified(options, client, file, names)
         await trio.to_thread.run_sync(file.flush)
 
 
 async def _to_output(
-    options: argparse.Namespace, client: lc.Client, output: Output, names: Sequence[str]
+    options: argparse.Namespace, client: lc.Client, output: CommandOutput, names: Sequence[str]
 ) -> None:
     """Write a backup to standard output, which may be a pipe to another machine."""
     if output.terminal:
-        text = "a backup is no text for a terminal; name a file with -o, or use a pipe"
+        text = "a backup cannot be written to a terminal; name a file with -o, or use a pipe"
         raise CommandError(text, Exit.USAGE)
     try:
-        await _write_once(options, client, output, names)
+        await _write_unverified(options, client, output, names)
     except BrokenPipeError as error:
-        # Other commands may end so. This one would pass half a backup for a whole one.
-        text = "whoever reads standard output has ended before the backup was complete"
+        # Other commands treat a closed pipe as success, but here that would hide an incomplete backup.
+        text = "the reader of standard output exited before the backup was complete"
         raise CommandError(text) from error
 
 
-async def _write_once(
+async def _write_unverified(
     options: argparse.Namespace, client: lc.Client, file: Writable, names: Sequence[str]
 ) -> None:
-    """Write a backup to what cannot be read again. Raises BackupError if it lacks something."""
-    backup = await _write(client, file, names)
+    """Write a backup to an output that cannot be read back. Raises BackupError if it is incomplete."""
+    backup = await write_backup(client, file, names, TerminalReporter())
     if fault := backup.fault(deletions=not options.all):
         raise BackupError(f"{fault}; everything else is in the backup", fault.failure)
 
 
-async def _write(client: lc.Client, file: Writable, names: Sequence[str]) -> Export:
-    from liftbridge.backup.export import Export
-    from liftbridge.backup.file_format import BackupWriter
-
-    writer = BackupWriter(file)
-    backup = Export(client, names, lambda block: trio.to_thread.run_sync(writer.write, block), Terminal())
-    await backup.run()
-    await trio.to_thread.run_sync(writer.end)
-    return backup
-
-
-async def _chosen(options: argparse.Namespace, client: lc.Client) -> Sequence[str]:
+async def _selected_streams(options: argparse.Namespace, client: lc.Client) -> Sequence[str]:
     if bool(options.streams) == options.all:
         raise CommandError("name the streams to back up, or give --all", Exit.USAGE)
     for name in options.streams:
@@ -233,17 +172,6 @@ async def _chosen(options: argparse.Namespace, client: lc.Client) -> Sequence[st
     known = (await client.metadata()).streams
     missing = [name for name in options.streams if name not in known]
     if missing:
-        text = f"there is no stream {missing[0]!r}; `liftbridge stream list` shows what there is"
+        text = f"there is no stream {missing[0]!r}; `liftbridge stream list` shows the existing streams"
         raise CommandError(text, Exit.NOT_FOUND)
     return list(dict.fromkeys(options.streams)) or sorted(known.keys() - RESERVED_NAMES)
-
-
-def _sync_and_check(file: BinaryIO, path: Path) -> None:
-    """Read a new file completely when it is on the disk. Raises OSError and BackupFileError."""
-    from liftbridge.backup.file_format import read_blocks
-
-    file.flush()
-    os.fsync(file.fileno())
-    file.seek(0)
-    for _ in read_blocks(file, str(path)):
-        pass

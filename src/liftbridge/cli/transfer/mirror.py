@@ -1,6 +1,6 @@
-"""`liftbridge mirror`: creates, lists and promotes read-only copies of streams of other clusters.
+"""`liftbridge mirror`: creates, lists and promotes read-only copies of streams in other clusters.
 
-The servers do the copying, with their own logins. So these commands talk only to the cluster of the mirror.
+The servers do the copying with their own credentials, so these commands talk only to the mirror's cluster.
 """
 
 from __future__ import annotations
@@ -12,29 +12,38 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.common.deferred import lc
-from liftbridge.cli.common.exits import CommandError, Exit
-from liftbridge.cli.common.output import Output, counted, plain, time_as_text
-from liftbridge.cli.common.session import Parser, add_call, add_connection, completes, confirm, run
-from liftbridge.cli.common.values import argument, check_text, duration, subject_list, whole
-from liftbridge.cli.streams import contents as stream_contents
-from liftbridge.cli.streams.contents import Partition, count_cell, problem_of
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.streams import contents as stream_contents
+from liftbridge.admin.streams.contents import PartitionSummary, count_cell, problem_of
+from liftbridge.admin.values import check_text, duration, subject_list
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
+from liftbridge.cli.common.session import (
+    add_client_action,
+    add_connection,
+    add_yes,
+    completes,
+    run_confirmed,
+)
 from liftbridge.cli.streams.settings import add_settings
 from liftbridge.protocol.stream_settings import SETTINGS
+from liftbridge.util.formatting import counted, time_as_text
 
 if TYPE_CHECKING:
     from liftbridge.client import StreamInfo
 
 
 def parser() -> argparse.ArgumentParser:
-    top = Parser(
+    top = CommandParser(
         prog="liftbridge mirror",
-        description="Keep read-only copies of streams of other clusters, with the same offsets.",
-        epilog="`liftbridge stream` looks at, edits, pauses and deletes a mirror like any stream.",
+        description="Maintain read-only copies of streams in other clusters, with the same offsets.",
+        epilog="Use `liftbridge stream` to inspect, edit, pause or delete a mirror.",
     )
     actions = top.add_subparsers(metavar="ACTION", required=True)
     _add_create(actions.add_parser("create", help="create a mirror"))
-    add_call(actions.add_parser("list", help="list the mirrors and their lag"), _list)
+    add_client_action(actions.add_parser("list", help="list the mirrors and their lag"), _list)
     _add_promote(actions.add_parser("promote", help="turn a mirror into an ordinary stream"))
     return top
 
@@ -48,26 +57,28 @@ def _add_create(create: argparse.ArgumentParser) -> None:
         required=True,
         type=text,
         metavar="SOURCE",
-        help="name or address of a cluster in the file mirrors.sources.file of the servers",
+        help="name or address of a source cluster listed in the servers' mirrors.sources.file",
     )
     create.add_argument(
-        "--stream", type=text, metavar="NAME", help="the stream there (default: the same name)"
+        "--stream", type=text, metavar="NAME", help="name of the source stream (default: the mirror's name)"
     )
     create.add_argument(
         "--subject",
         action="extend",
         type=argument(subject_list),
-        help="NATS subject to record after a promotion (default: its name if that is new, else the same)",
+        help="NATS subject to record after promotion (default: the mirror's name if it differs from the "
+        "source's, or else the source's subject)",
     )
     create.add_argument(
         "--replication-factor",
-        type=whole(-1),
+        type=integer(-1),
         default=0,
         metavar="N",
-        help="copies, -1 for one on every server (default: as in the source, if there are enough servers)",
+        help="replicas of each partition, or -1 for one on every server (default: as in the source, if "
+        "there are enough servers)",
     )
-    add_settings(create, text="What is left out follows the source.", create=True)
-    add_call(create, _create)
+    add_settings(create, text="Settings that are not given follow the source stream.", create=True)
+    add_client_action(create, _create)
 
 
 def _add_promote(promote: argparse.ArgumentParser) -> None:
@@ -76,9 +87,10 @@ def _add_promote(promote: argparse.ArgumentParser) -> None:
         "--catch-up",
         type=argument(duration),
         metavar="DURATION",
-        help="first copy all that the source has now; if that takes longer, it stays a mirror",
+        help="first copy everything that the source has now; if that takes longer than DURATION, do not "
+        "promote",
     )
-    promote.add_argument("--yes", "-y", action="store_true", help="do not ask, even on a terminal")
+    add_yes(promote)
     add_connection(promote)
     promote.set_defaults(run=_promote_command)
 
@@ -90,7 +102,7 @@ def _one_subject(subjects: list[str]) -> str:
     return subjects[0]
 
 
-async def _create(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _create(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     original = options.stream or options.name
     created = await client.cluster.create_mirror(
         options.name,
@@ -115,9 +127,11 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Output
     )
 
 
-async def _list(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
+async def _list(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     mirrors = [each for _, each in sorted((await client.metadata()).streams.items()) if each.mirror]
-    contents = await stream_contents.fetch(client, [each.name for each in mirrors]) if mirrors else None
+    contents = (
+        await stream_contents.fetch_contents(client, [each.name for each in mirrors]) if mirrors else None
+    )
     rows = []
     for info in mirrors:
         assert info.mirror is not None, info
@@ -132,15 +146,15 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: Output) 
     output.table(("MIRROR", "SOURCE", "STREAM", "LAG", "COMPLETE UNTIL", "PROBLEM"), rows)
 
 
-def _progress(partitions: Sequence[Partition]) -> tuple[int | None, int | None]:
-    """The lag of all partitions together, and the time up to which all are complete. None if unknown."""
+def _progress(partitions: Sequence[PartitionSummary]) -> tuple[int | None, int | None]:
+    """Return the total lag and the time up to which all partitions are complete, each None if unknown."""
     lags = [None if each.contents is None else each.contents.mirror_lag for each in partitions]
     times = [None if each.contents is None else each.contents.mirror_time for each in partitions]
     lag = None if None in lags else sum(filter(None, lags))
     return lag, min(filter(None, times)) if all(times) else None
 
 
-def _state_time(partitions: Sequence[Partition]) -> int | None:
+def _state_time(partitions: Sequence[PartitionSummary]) -> int | None:
     contents = partitions[0].contents if partitions else None
     return None if contents is None else contents.mirror_state_time or None
 
@@ -149,8 +163,8 @@ def _time_cell(nanoseconds: int | None) -> str:
     return "unknown" if nanoseconds is None else time_as_text(nanoseconds)
 
 
-def mirror_document(info: StreamInfo, partitions: Sequence[Partition]) -> dict[str, object] | None:
-    """What a mirror copies and how far it is, for JSON. None for an ordinary stream."""
+def mirror_document(info: StreamInfo, partitions: Sequence[PartitionSummary]) -> dict[str, object] | None:
+    """Return a mirror's source and progress as JSON, or None for an ordinary stream."""
     if info.mirror is None:
         return None
     lag, complete = _progress(partitions)
@@ -163,8 +177,8 @@ def mirror_document(info: StreamInfo, partitions: Sequence[Partition]) -> dict[s
     }
 
 
-def mirror_lines(info: StreamInfo, partitions: Sequence[Partition]) -> list[str]:
-    """The same as lines of `stream info`."""
+def mirror_lines(info: StreamInfo, partitions: Sequence[PartitionSummary]) -> list[str]:
+    """Return a mirror's source and progress as lines for `stream info`."""
     if info.mirror is None:
         return []
     lag, complete = _progress(partitions)
@@ -177,12 +191,11 @@ def mirror_lines(info: StreamInfo, partitions: Sequence[Partition]) -> list[str]
 
 def _promote_command(options: argparse.Namespace) -> int:
     question = f"Promote mirror {plain(options.name)}? It will never copy its source again."
-    refusal = confirm(options, question, "promoted")
-    return run(options, _promote, short=True) if refusal is None else refusal
+    return run_confirmed(options, _promote, question, "promoted")
 
 
-async def _promote(options: argparse.Namespace, client: lc.Client, output: Output) -> None:
-    with suppress(lc.PermissionDeniedError):  # the promotion reports it too
+async def _promote(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    with suppress(lc.PermissionDeniedError):  # the promotion itself will report a missing permission
         first = (await client.cluster.contents([options.name])).get((options.name, 0))
         if first is not None and first.problem is not None:
             output.note(f"mirror {plain(options.name)} has a problem: {plain(first.problem.reason)}")
@@ -206,7 +219,7 @@ async def _promote(options: argparse.Namespace, client: lc.Client, output: Outpu
             f"{time_as_text(state_time)}, and repeat later work; a group that is newer has no position"
         )
     output.note(
-        f"stream {plain(options.name)} is an ordinary stream, and takes messages behind these offsets"
+        f"stream {plain(options.name)} is an ordinary stream, and accepts messages after these offsets"
     )
     rows = [(each.partition, each.last_offset, count_cell(each.missing)) for each in promotion.partitions]
     output.table(("PARTITION", "LAST OFFSET", "MISSING"), rows)

@@ -1,4 +1,4 @@
-// Publishes a stored message again. The console reads it itself, so its bytes never pass the page.
+// The dialog that republishes a stored message. The server reads the message, so its bytes never pass through the page.
 import { Change, Field, Input } from "./change.js";
 import { whole } from "./format.js";
 import { html, useState } from "./lib.js";

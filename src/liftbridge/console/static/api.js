@@ -1,12 +1,12 @@
-// Requests to the console's server. Each has a header that no other site can send.
+// Requests to the console's server. Each carries a custom header that other sites cannot send.
 import { useCallback, useEffect, useRef, useState } from "./lib.js";
 import { query } from "./route.js";
 
 const HEADERS = { "x-liftbridge-console": "1" };
-// After a laptop has slept, or a proxy has gone, a request may never end by itself.
-const SECONDS = 40;
+// The request timeout in seconds. Without one, a request could hang forever after a laptop sleeps or a proxy dies.
+const TIMEOUT_SECONDS = 40;
 
-export class Refused extends Error {
+export class ApiError extends Error {
   constructor(status, text, advice) {
     super(text);
     this.status = status;
@@ -14,7 +14,7 @@ export class Refused extends Error {
   }
 }
 
-const silence = () => new Refused(0, "The console does not answer.", "Check that `liftbridge console` runs.");
+const noResponse = () => new ApiError(0, "The console does not answer.", "Check that `liftbridge console` runs.");
 
 let onLoggedOut = () => {};
 
@@ -30,7 +30,7 @@ async function ask(url, options = {}) {
   const { signal: given, ...others } = options;
   const control = new AbortController();
   const end = () => control.abort();
-  const timer = setTimeout(end, SECONDS * 1000);
+  const timer = setTimeout(end, TIMEOUT_SECONDS * 1000);
   given?.addEventListener("abort", end);
   let response, text;
   try {
@@ -38,7 +38,7 @@ async function ask(url, options = {}) {
     text = await response.text();
   } catch (error) {
     if (given?.aborted) throw error;
-    throw silence();
+    throw noResponse();
   } finally {
     clearTimeout(timer);
     given?.removeEventListener("abort", end);
@@ -50,12 +50,12 @@ async function ask(url, options = {}) {
 
 function refusal(url, response, found) {
   if (!found?.error) {
-    // Pages of a proxy, and of its login.
+    // The response is not from the console, so it is a proxy's error page or login page.
     const advice = response.ok ? "Reload the page: you may have to log in again." : "Check that `liftbridge console` runs behind it.";
-    return new Refused(response.status, `A proxy has answered instead of the console, with ${response.status}.`, advice);
+    return new ApiError(response.status, `A proxy has answered instead of the console, with ${response.status}.`, advice);
   }
   if (response.status === 401 && !url.endsWith("login")) onLoggedOut(found.error);
-  return new Refused(response.status, found.error, found.advice);
+  return new ApiError(response.status, found.error, found.advice);
 }
 
 function parsed(text) {
@@ -70,16 +70,16 @@ export function get(url, signal) {
   return ask(url, { signal });
 }
 
-// The objects in the lines of a long answer, as they come. It ends early if the connection is lost or stays silent.
+// Yield the JSON lines of a streaming response as they arrive. Stops early if the connection is lost or times out.
 export async function* lines(url, signal) {
   const response = await fetch(url, { signal, headers: HEADERS }).catch(() => {
-    throw silence();
+    throw noResponse();
   });
   if (!response.headers.get("content-type")?.includes("ndjson")) throw refusal(url, response, parsed(await response.text()));
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let begun = "";
   for (;;) {
-    const timer = setTimeout(() => reader.cancel(), SECONDS * 1000);
+    const timer = setTimeout(() => reader.cancel(), TIMEOUT_SECONDS * 1000);
     const { value, done } = await reader.read().catch(() => ({ done: true }));
     clearTimeout(timer);
     if (done) return;
@@ -95,11 +95,11 @@ export function post(url, body = {}, signal) {
   return ask(url, { method: "POST", body: JSON.stringify(body), headers, signal });
 }
 
-// What a URL answers, asked for again and again while the page is visible. While another URL is asked for, the old
-// answer stays, so that nothing flickers.
+// Fetch a URL, and poll it every `every` milliseconds while the page is visible. When the URL changes, the old data
+// stays until the new data arrives, to avoid flicker.
 export function useData(url, { every = 0 } = {}) {
   const [state, setState] = useState({ data: null, error: null, url: null });
-  const again = useRef(() => {});
+  const refetch = useRef(() => {});
   useEffect(() => {
     if (!url) return undefined;
     const control = new AbortController();
@@ -113,7 +113,7 @@ export function useData(url, { every = 0 } = {}) {
       try {
         const data = await get(url, control.signal);
         setState({ data, error: null, url });
-        // The streams follow within moments of the servers.
+        // A partial snapshot has only the servers, and the streams follow shortly.
         wait = every && (data.partial ? 500 : Math.max(every, data.interval || 0));
       } catch (error) {
         if (control.signal.aborted) return;
@@ -126,7 +126,7 @@ export function useData(url, { every = 0 } = {}) {
     }
     const onVisible = () => !document.hidden && every && ask();
     document.addEventListener("visibilitychange", onVisible);
-    again.current = ask;
+    refetch.current = ask;
     ask();
     return () => {
       control.abort();
@@ -134,6 +134,6 @@ export function useData(url, { every = 0 } = {}) {
       document.removeEventListener("visibilitychange", onVisible);
     };
   }, [url, every]);
-  const reload = useCallback(() => again.current(), []);
+  const reload = useCallback(() => refetch.current(), []);
   return { ...state, fresh: state.url === url, reload };
 }

@@ -1,4 +1,4 @@
-// The frame of all pages: navigation, the mark that says whether all is well, the login, keys.
+// The application shell: navigation, the health indicator, the login and keyboard shortcuts.
 import { get, path, post, useData, whenLoggedOut } from "./api.js";
 import { html, render, useEffect, useState } from "./lib.js";
 import { go, link, useRoute } from "./route.js";
@@ -35,12 +35,12 @@ const VIEWS = {
 const PARENTS = { stream: "streams", message: "streams", group: "groups", queue: "queues" };
 const WORDS = { good: "All is well", warn: "Needs attention", bad: "Something is wrong", unknown: "Health unknown" };
 
-// When the dark colours of base.css apply, by the theme that was chosen.
+// The media query that enables the dark colours in base.css, for each theme.
 const THEMES = { "": "(prefers-color-scheme: dark)", light: "not all", dark: "all" };
 
 function theme(chosen) {
   const { cssRules } = document.querySelector("link[href='base.css']").sheet;
-  // The dark colours are the first rule with a condition.
+  // The dark colours are in the first media rule.
   [...cssRules].find((rule) => rule.media).media.mediaText = THEMES[chosen];
   dispatchEvent(new Event("themechange"));
 }
@@ -78,7 +78,7 @@ function Keys({ onClose }) {
     ["/", "Search on this page"],
     ["n", "New: a stream, or a message in a stream"],
     ["← →", "Older and newer message"],
-    ["?", "These keys"],
+    ["?", "Show these shortcuts"],
   ];
   return html`<${Dialog} title="Keys" onClose=${onClose}>
     <dl class="keys">${keys.map(([key, text]) => html`<dt><kbd>${key}</kbd></dt><dd>${text}</dd>`)}</dl>

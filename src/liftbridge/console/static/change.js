@@ -1,8 +1,8 @@
-// The frame of every change: the fields, what the cluster would do, the command line that does the same, the button.
+// The dialog shared by all actions: input fields, a preview, the equivalent command line and the submit button.
 import { path, post } from "./api.js";
 import { plural } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
-import { Command, Dialog, tell } from "./ui.js";
+import { Command, Dialog, notify } from "./ui.js";
 
 function usePreview(action, given, wanted) {
   const [preview, setPreview] = useState({ command: "", plan: null, error: null });
@@ -25,7 +25,7 @@ function usePreview(action, given, wanted) {
   return preview;
 }
 
-// `given` are the arguments of the action. `ready` is false until all that is needed was typed.
+// `given` holds the action's arguments. `ready` is false until all required fields are filled in.
 export function Change({ title, action, given, session, onClose, onDone, button, danger, ready = true, stay, children, plan }) {
   const preview = usePreview(action, given, ready);
   const [error, setError] = useState(null);
@@ -39,7 +39,7 @@ export function Change({ title, action, given, session, onClose, onDone, button,
     try {
       const done = await post(path(`do/${action}`), given);
       if (!stay) {
-        tell(done.done);
+        notify(done.done);
         onClose();
       }
       onDone?.({ ...given, ...done });
@@ -54,7 +54,7 @@ export function Change({ title, action, given, session, onClose, onDone, button,
       ${children}
       ${plan && preview.plan && plan(preview.plan)}
       ${refused && html`<p class="wrong" role="alert">${sentence(refused.message)} ${refused.advice}</p>`}
-      ${ready && preview.command && !preview.error && html`<div class="same"><span>The same on the command line</span>
+      ${ready && preview.command && !preview.error && html`<div class="same"><span>Equivalent command</span>
         <${Command} line=${preview.command} /></div>`}
       <footer>
         ${!session.changes && html`<p>This console is read-only. Run the command, or start the console with${" "}
@@ -87,7 +87,7 @@ export function Select({ value, onValue, options, ...rest }) {
   </select>`;
 }
 
-// The moves of a plan.
+// List the partition moves of a rebalance preview.
 export function Moves({ plan }) {
   if (!plan.count) return html`<p class="plan">Nothing has to move.</p>`;
   return html`<div class="plan"><p>${plural(plan.count, "partition")} would move:</p>

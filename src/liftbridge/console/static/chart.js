@@ -1,4 +1,4 @@
-// A graph over time, drawn by uPlot in the colours of the page.
+// A time series chart, drawn by uPlot in the page's colours.
 import { html, useEffect, useRef } from "./lib.js";
 import uPlot from "./vendor/uPlot.js";
 import { clock, rate } from "./format.js";
@@ -18,7 +18,7 @@ function shownTimes({ data: [seconds] }) {
   return [Math.min(seconds[0] ?? last, last - LEAST_SECONDS), last];
 }
 
-// Without the last one if it would be cut off.
+// Format the time axis labels, omitting the last one if it would be clipped.
 function times(plot, seconds) {
   const room = plot.bbox.width / devicePixelRatio - 26;
   return seconds.map((each) => (plot.valToPos(each, "x") > room ? "" : clock(each * 1000)));
@@ -66,7 +66,7 @@ function options(series, width, format) {
   };
 }
 
-// `data` has the times in seconds and a list for each key of `series`.
+// `data` has a list `time` in seconds, and a list of values for each key in `series`.
 export function Chart({ data, series, format, label }) {
   const place = useRef(null);
   const plot = useRef(null);
@@ -75,7 +75,7 @@ export function Chart({ data, series, format, label }) {
   const latest = useRef(columns);
   latest.current = columns;
   useEffect(() => {
-    const box = place.current, output = reading.current;  // gone from the refs before this effect ends
+    const box = place.current, output = reading.current; // the refs are cleared before this effect's cleanup runs
     function show({ cursor: { idx } }) {
       const seconds = latest.current[0];
       const at = idx ?? seconds.length - 1;

@@ -1,4 +1,4 @@
-// The servers, and what an operator does with them. Each change shows its plan before, and its progress here.
+// The cluster page: the servers and the operations on them, with previews and progress.
 import { path, useData } from "./api.js";
 import { Moves } from "./change.js";
 import { Ask } from "./forms.js";
@@ -13,7 +13,7 @@ function question(asked) {
     case "drain":
       return {
         title: `Drain ${server}?`, action: "drain", given: { server }, button: "Drain",
-        text: "Other servers take over what it leads. After that it can be stopped or upgraded without a pause for clients.",
+        text: "Other servers take over the partitions that it leads. It then can be stopped or upgraded without a pause for clients.",
       };
     case "undrain":
       return { title: `Let ${server} lead again?`, action: "drain", given: { server, end: true }, button: "Let it lead",
@@ -23,13 +23,13 @@ function question(asked) {
         text: "Its replicas move to other servers, then the cluster forgets it. For a restart or an upgrade, drain it instead." };
     case "keep":
       return { title: `Keep ${server}?`, action: "remove", given: { server, end: true }, button: "Keep it",
-        text: "What has moved has moved." };
+        text: "Replicas that have already moved are not moved back." };
     case "rebalance":
       return { title: "Spread partitions evenly?", action: "rebalance", given: {}, button: "Rebalance",
-        text: "Replicas and leaderships move until every server has its share. Clients go on meanwhile.",
+        text: "Replicas and leaderships move until every server has its share. Clients keep working meanwhile.",
         plan: (plan) => html`<${Moves} plan=${plan} />` };
     case "stop":
-      return { title: "Begin no more moves?", action: "rebalance", given: { end: true }, button: "Stop", text: "Those that have begun go on." };
+      return { title: "Stop rebalancing?", action: "rebalance", given: { end: true }, button: "Stop", text: "Moves that are in progress continue." };
     default:
       return { title: "Give leadership to the preferred leaders?", action: "elect", given: {}, button: "Elect",
         text: "After failures, leaders may be unevenly spread. This moves them back to the first replica of each partition." };
@@ -71,13 +71,13 @@ export function Cluster({ session }) {
         <button type="button" onClick=${() => setAsked({ what: "rebalance" })}>Rebalance</button>`}
     </header>
     <${Loaded} state=${state}>${(data) => html`
-      ${data.findings.length > 0 && html`<section class="findings" aria-label="Under way, and what is wrong">
+      ${data.findings.length > 0 && html`<section class="findings" aria-label="Problems and operations in progress">
         ${data.findings.map((finding) => html`<${Finding} key=${finding.key} finding=${finding} />`)}</section>`}
       ${data.findings.some((each) => each.key === "moving") && html`<div class="more"><button type="button"
-        onClick=${() => setAsked({ what: "stop" })}>Begin no more moves</button></div>`}
+        onClick=${() => setAsked({ what: "stop" })}>Stop rebalancing</button></div>`}
       <div class="servers">${[...data.servers].sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true })).map((server) => html`<${Server} key=${server.id} server=${server} onAsk=${setAsked}
         several=${data.servers.length > 1} />`)}</div>
-      ${data.servers.length === 1 && html`<p class="hint">One server has nobody to hand over to. With three, the
+      ${data.servers.length === 1 && html`<p class="hint">A single server cannot fail over. With three servers, the
         cluster survives the loss of any one of them.</p>`}
     `}</${Loaded}>
     ${asked && html`<${Ask} ...${question(asked)} session=${session} onClose=${() => setAsked(null)} onDone=${state.reload} />`}

@@ -1,4 +1,4 @@
-// What has happened: streams, groups, servers and leaders.
+// The events page, for streams, groups, servers and leaders.
 import { get, path, useData } from "./api.js";
 import { clock, day } from "./format.js";
 import { html, useState } from "./lib.js";
@@ -40,14 +40,14 @@ export function Events({ at }) {
       const before = grown ? older.before : data.before;
       return html`
         ${data.missing && html`<p class="missing">${data.missing}</p>`}
-        ${events.length === 0 && html`<section class="card"><${Empty} title="Nothing has happened">Streams that are created, members that
-          join, servers that fail: all that appears here.</${Empty}></section>`}
+        ${events.length === 0 && html`<section class="card"><${Empty} title="No events">New streams, group membership changes
+          and server failures appear here.</${Empty}></section>`}
         ${[...days].map(([name, list]) => html`<section key=${name} class="card flush"><header><h2>${name === day(Date.now()) ? "Today" : name}</h2></header>
           <ol class="events">${list.map((event) => html`<${Event} key=${`${event.time}${event.text}`} event=${event} />`)}</ol></section>`)}
         ${before != null && html`<div class="more"><button type="button" onClick=${() => more(before)}>Older events</button></div>`}
       `;
     }}</${Loaded}>
-    <p class="hint">Failures of servers and changes of leaders are those that this console has seen since it started.</p>`;
+    <p class="hint">Server failures and leader changes are listed only for the time since this console started.</p>`;
 }
 
 function grouped(events) {

@@ -1,4 +1,4 @@
-// Saves what a search finds as a file. The console sends it in pieces, and says with the last one that it is whole.
+// The dialog that saves search results as a file. The server sends chunks, and the last one marks the file as complete.
 import { lines, path } from "./api.js";
 import { Field, Select, sentence } from "./change.js";
 import { plural, whole } from "./format.js";
@@ -11,21 +11,21 @@ const FORMATS = [
   ["csv-semicolons", "CSV with semicolons"],
 ];
 const HINTS = {
-  jsonl: "For programs. liftbridge publish --input json takes it, too.",
+  jsonl: "For programs. liftbridge publish --input json accepts this format.",
   csv: "For spreadsheets and data frames.",
-  "csv-semicolons": "For spreadsheets that write 1,5 for one and a half.",
+  "csv-semicolons": "For spreadsheets that use a decimal comma.",
 };
 const COUNTS = [100, 1000, 10000, 100000];
 
 function Saved({ count, end, name }) {
-  return html`<p class="ack" role="status">${count ? `${plural(count, "message")} saved as ${name}.` : "No message fits, so nothing is saved."}</p>
-    ${end.limited && html`<p class="missing">More messages fit than this file has. <code>liftbridge subscribe --json</code> and${" "}
+  return html`<p class="ack" role="status">${count ? `${plural(count, "message")} saved as ${name}.` : "No message matches, so nothing is saved."}</p>
+    ${end.limited && html`<p class="missing">More messages match than this file contains. <code>liftbridge subscribe --json</code> and${" "}
       <code>liftbridge table</code> write any number.</p>`}
     ${end.problems.map(({ partition, text }) => html`<p class="wrong" key=${partition}>Partition ${partition} is missing or incomplete: ${text}</p>`)}
     ${end.notes.map((text) => html`<p class="missing" key=${text}>${text}</p>`)}`;
 }
 
-// `wanted` is the search, as the list of messages asks for it.
+// `wanted` holds the search parameters of the message list.
 export function Export({ wanted, onClose }) {
   const [format, setFormat] = useState("jsonl");
   const [count, setCount] = useState("10000");
@@ -53,7 +53,7 @@ export function Export({ wanted, onClose }) {
   const counts = COUNTS.map((each) => [String(each), `the ${wanted.back ? "newest" : "first"} ${whole(each)}`]);
   return html`<${Dialog} title="Export messages" onClose=${onClose}>
     <form class="change" onSubmit=${submit}>
-      <p>The file has the whole messages that fit this search, also those that the list does not show yet.</p>
+      <p>The file contains all matching messages in full, including those that the list does not show yet.</p>
       <div class="fields">
         <${Field} label="Format" hint=${HINTS[format]}><${Select} value=${format} options=${FORMATS} onValue=${setFormat} /></${Field}>
         <${Field} label="At most"><${Select} value=${count} options=${counts} onValue=${setCount} /></${Field}>

@@ -1,4 +1,4 @@
-// Numbers, sizes and times for people. Unknown values are a dash.
+// Formatting of numbers, sizes and times. Unknown values are shown as a dash.
 const WHOLE = new Intl.NumberFormat("en");
 const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -9,7 +9,7 @@ export function whole(value) {
   return value == null ? DASH : WHOLE.format(value);
 }
 
-// At most about five characters.
+// Format a number in about five characters at most.
 export function short(value) {
   return value == null ? DASH : value < 10000 ? WHOLE.format(Math.round(value)) : SHORT.format(value);
 }
@@ -36,7 +36,7 @@ export function plural(count, word, many = `${word}s`) {
   return `${whole(count)} ${count === 1 ? word : many}`;
 }
 
-// "3 minutes", to the largest unit that fits.
+// Format a duration in its largest whole unit, such as "3 minutes".
 export function duration(milliseconds) {
   const seconds = Math.max(0, Math.round(milliseconds / 1000));
   for (const [length, word] of [[86400, "day"], [3600, "hour"], [60, "minute"]]) {
@@ -69,7 +69,7 @@ export function day(time) {
   return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())}`;
 }
 
-// Local time, with the day unless that is today.
+// Format a local time, including the date unless it is today.
 export function moment(time, options) {
   if (!time) return DASH;
   const text = clock(time, options);

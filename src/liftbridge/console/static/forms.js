@@ -4,9 +4,9 @@ import { clock, plural, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { link } from "./route.js";
 
-const FROM_SERVER = "as the server has it";
+const FROM_SERVER = "server default";
 
-// Fields for settings. An empty one shows what the server has, where that is known.
+// Input fields for stream settings. An empty field shows the server's default as a placeholder, if it is known.
 function SettingFields({ settings, values, onChange, inEffect = {} }) {
   return html`<div class="fields">${settings.map(({ name, label, hint, choices }) => {
     const given = { value: values[name] || "", onValue: (value) => onChange(name, value) };
@@ -30,7 +30,7 @@ export function CreateStream({ session, onClose, onDone }) {
   return html`<${Change} title="New stream" action="create-stream" given=${{ ...given, settings: filled(settings) }}
     session=${session} ready=${given.name !== ""} button="Create" onClose=${onClose} onDone=${onDone}>
     <${Field} label="Name"><${Input} value=${given.name} onValue=${set("name")} autofocus required /></${Field}>
-    <${Field} label="NATS subjects" hint="What is published there is recorded. Wildcards * and > are allowed. Separate several by commas.">
+    <${Field} label="NATS subjects" hint="The stream records messages published on these subjects. Wildcards * and > are allowed. Separate several by commas.">
       <${Input} value=${given.subject} onValue=${set("subject")} placeholder=${given.name || "the name"} /></${Field}>
     <div class="fields">
       <${Field} label="Partitions"><${Input} value=${given.partitions} onValue=${set("partitions")} inputmode="numeric" /></${Field}>
@@ -42,7 +42,7 @@ export function CreateStream({ session, onClose, onDone }) {
   </${Change}>`;
 }
 
-// The settings of a stream. An empty field follows the server's configuration.
+// The dialog for a stream's settings. An empty field follows the server's configuration.
 export function EditStream({ name, settings, session, onClose, onDone }) {
   const own = Object.fromEntries(settings.filter((each) => each.own).map((each) => [each.name, each.value]));
   const [values, setValues] = useState(own);
@@ -85,13 +85,13 @@ export function DeleteStream({ row, session, onClose, onDone }) {
   return html`<${Change} title=${`Delete ${row.name}?`} action="delete-stream" given=${{ name: row.name }} danger
     session=${session} ready=${!session.changes || typed === row.name} button="Delete for good" onClose=${onClose} onDone=${onDone}>
     <p>The stream and ${row.messages == null ? "all its messages" : `its ${whole(row.messages)} messages`} are deleted,
-      and so are the positions of groups in it. Nothing brings them back.</p>
+      and so are the positions of groups in it. This cannot be undone.</p>
     ${session.changes && html`<${Field} label=${`Type ${row.name} to confirm`}>
       <${Input} value=${typed} onValue=${setTyped} autofocus /></${Field}>`}
   </${Change}>`;
 }
 
-// A change without anything to choose: one question, one button.
+// A confirmation dialog for an action without options.
 export function Ask({ title, text, action, given, button, session, onClose, onDone, danger, plan }) {
   return html`<${Change} ...${{ title, action, given, button, session, onClose, onDone, danger, plan }}>
     <p>${text}</p></${Change}>`;
@@ -130,7 +130,7 @@ export function Publish({ stream, partitions, session, onClose, onDone }) {
     </div>
     ${headers.map(([name, value], i) => html`<div class="fields" key=${i}>
       <${Field} label="Header"><${Input} value=${name} onValue=${(text) => setHeader(i, 0, text)} /></${Field}>
-      <${Field} label="Its value"><${Input} value=${value} onValue=${(text) => setHeader(i, 1, text)} /></${Field}>
+      <${Field} label="Header value"><${Input} value=${value} onValue=${(text) => setHeader(i, 1, text)} /></${Field}>
     </div>`)}
     <button type="button" class="quiet" onClick=${() => setHeaders((old) => [...old, ["", ""]])}>Add a header</button>
     ${ack && html`<p class="ack" role="status">${ack.done}, at ${clock(ack.time, { fraction: true })}.${" "}

@@ -1,4 +1,4 @@
-// Consumer groups: who reads, how far they are, and how the lag develops.
+// The consumer group pages: members, positions and the history of the lag.
 import { path, useData } from "./api.js";
 import { Change, Field, Input, Select } from "./change.js";
 import { Chart } from "./chart.js";
@@ -26,14 +26,14 @@ export function Groups({ at }) {
     <${Loaded} state=${state}>${(data) => html`
       ${data.incomplete && html`<p class="missing">Some groups or positions may be missing: ${data.incomplete}</p>`}
       <section class="card flush">${data.found === 0
-        ? html`<${Empty} title=${data.all ? "No group fits the search" : "No consumer groups"}>
+        ? html`<${Empty} title=${data.all ? "No group matches the search" : "No consumer groups"}>
             ${data.all ? `There are ${data.all}.` : "The members of a group share the partitions of streams."}</${Empty}>`
         : html`<table>
             <thead><tr><th>Group</th><th class="wide">Streams</th><th class="number">Members</th><th class="number">Lag</th></tr></thead>
             <tbody>${data.rows.map((row) => html`<tr key=${row.id}>
               <td><a class="title" href=${link("group", { id: row.id })}>${row.id}</a></td>
               <td class="wide"><${Streams} names=${row.streams} /></td>
-              <td class="number">${row.members || html`<${Badge} level=${row.lag ? "warn" : ""}>nobody reads</${Badge}>`}</td>
+              <td class="number">${row.members || html`<${Badge} level=${row.lag ? "warn" : ""}>no members</${Badge}>`}</td>
               <td class="number">${short(row.lag)}</td>
             </tr>`)}</tbody></table>`}</section>
       <${Pager} first=${first} count=${ROWS} found=${data.found} onPage=${(start) => change({ first: start })} />
@@ -46,7 +46,7 @@ function Member({ member }) {
     <a href=${link("stream", { name })}>${name}</a> <span class="muted">${numbers.length ? ranges(numbers) : "waits for partitions"}</span></div>`)}</td></tr>`;
 }
 
-// 0, 1, 2, 5 as "0–2, 5".
+// Format numbers as ranges: 0, 1, 2, 5 becomes "0–2, 5".
 function ranges(numbers) {
   const found = [];
   for (const number of [...numbers].sort((a, b) => a - b)) {
@@ -58,7 +58,7 @@ function ranges(numbers) {
 }
 
 const PLACES = [
-  ["latest", "What is published from now on"],
+  ["latest", "Only new messages"],
   ["earliest", "The oldest messages"],
   ["time", "Messages since a time"],
   ["offset", "An offset"],
@@ -70,7 +70,7 @@ function Positions({ plan }) {
       ${each.before == null ? " begins" : ` ${whole(each.before + 1)} →`} ${whole(each.after + 1)}</li>`)}</ul></div>`;
 }
 
-// Lets a group continue at another place, with the positions before and after.
+// The dialog that resets a group's positions, with a preview of the old and new ones.
 function ResetGroup({ group, session, onClose, onDone }) {
   const [place, setPlace] = useState("latest");
   const [typed, setTyped] = useState("");
@@ -83,7 +83,7 @@ function ResetGroup({ group, session, onClose, onDone }) {
     ready=${to !== "" && group.members === 0} button="Reset" onClose=${onClose} onDone=${onDone}
     plan=${(plan) => html`<${Positions} plan=${plan} />`}>
     ${group.members > 0
-      ? html`<p>The group has ${plural(group.members, "member")}, which would go on from where they are. Stop them first.</p>`
+      ? html`<p>The group has ${plural(group.members, "member")}, which would keep reading from the old positions. Stop them first.</p>`
       : html`<div class="fields">
           <${Field} label="Stream"><${Select} value=${stream} options=${streams} onValue=${setStream} /></${Field}>
           <${Field} label="Continue with"><${Select} value=${place} options=${PLACES} onValue=${setPlace} /></${Field}>
@@ -99,7 +99,7 @@ function DeleteGroup({ group, session, onClose }) {
     ${group.members > 0
       ? html`<p>The group has ${plural(group.members, "member")}, which would store its positions again. Stop them first.</p>`
       : html`<p>Its positions in ${plural(group.streams.length, "stream")} are deleted. The messages stay. A member that joins
-          later begins where it asks to, so it may miss messages or get them again.</p>`}
+          later starts at its own start position, so it may miss messages or get them again.</p>`}
   </${Change}>`;
 }
 
@@ -120,7 +120,7 @@ export function Group({ at, session }) {
       <${Card} title="Members" flush>${members.length
         ? html`<table><thead><tr><th>Member</th><th>Reads</th></tr></thead><tbody>${members.map((member) =>
             html`<${Member} key=${member.id} member=${member} />`)}</tbody></table>`
-        : html`<${Empty} title="Nobody reads">The positions stay, and a member continues there.</${Empty}>`}</${Card}>
+        : html`<${Empty} title="No members">The positions are kept, and a new member continues from them.</${Empty}>`}</${Card}>
       <${Card} title="Positions" flush><table>
         <thead><tr><th>Partition</th><th class="number medium">Handled up to</th><th class="number medium">Newest</th>
           <th class="number">Lag</th><th class="wide">Member</th></tr></thead>

@@ -1,13 +1,13 @@
-// One message in full, at an address that a colleague can open.
+// The page for one complete message, at a URL that can be shared.
 import { PublishAgain } from "./again.js";
 import { get, path, useData } from "./api.js";
 import { bytes, whole } from "./format.js";
 import { html, useEffect, useState } from "./lib.js";
 import { go, link } from "./route.js";
-import { Card, Copy, Icon, Loaded, tell, Time } from "./ui.js";
+import { Card, Copy, Icon, Loaded, notify, Time } from "./ui.js";
 import { Value } from "./values.js";
 
-// Bytes in a line: text, or hex for what is none.
+// Show bytes on one line, as text or, if they are not UTF-8, in hexadecimal.
 export function Short({ value }) {
   if (!value) return "–";
   if (value.text != null) return html`<span>${value.text}${value.cut && "…"}</span>`;
@@ -40,7 +40,7 @@ export function Details({ message, stream, session }) {
 export function MessagePage({ at, session }) {
   const { stream, partition, offset } = at;
   const state = useData(path("message", { stream, partition, offset }));
-  // Many offsets in a row may have no message: compaction, expiry and purges leave gaps.
+  // The offset in the URL may have no message, because compaction, expiry and purges leave gaps.
   const shown = state.fresh && state.data ? state.data.offset : Number(offset);
   const open = (next) => go("message", { stream, partition, offset: String(next) }, { replace: true });
   async function older() {
@@ -49,9 +49,9 @@ export function MessagePage({ at, session }) {
       const wanted = { stream, partition, start: String(shown - 1), back: true, count: 1 };
       const { messages } = await get(path("messages", wanted));
       if (messages.length) open(messages[0].offset);
-      else tell("There is no older message.");
+      else notify("There is no older message.");
     } catch (error) {
-      tell(error.message, "warn");
+      notify(error.message, "warn");
     }
   }
   const newer = () => open(shown + 1);

@@ -1,4 +1,4 @@
-// The messages of a stream: from any place, in both directions, filtered, or live.
+// The message list of a stream, with a start position, a direction, filters and a live mode.
 import { get, path } from "./api.js";
 import { Export } from "./export.js";
 import { plural, whole } from "./format.js";
@@ -8,10 +8,10 @@ import { Details, Short } from "./message.js";
 import { Empty, Loading, Problem, Search, Time } from "./ui.js";
 
 const COUNT = 50;
-const MOST_LIVE = 500; // messages that stay on a live page
-const LIVE_PAUSE = 400; // milliseconds between two questions for new ones
-const FAULT_PAUSE = 3000;
-const CHOICES = 1000; // partitions in a list
+const MAX_LIVE_MESSAGES = 500;
+const LIVE_POLL_INTERVAL = 400; // milliseconds
+const RETRY_DELAY = 3000;
+const MAX_PARTITION_CHOICES = 1000; // above this, a text field replaces the drop-down list
 const FILTERS = ["text", "key", "subject", "header"];
 
 const idOf = (message) => `${message.partition}/${message.offset}`;
@@ -44,8 +44,8 @@ function usePages(wanted) {
   return { ...state, more: () => load(state.page.behind), again: () => load() };
 }
 
-// New messages on top of those that are there; `live` says whether any are asked for. The console keeps them between
-// two questions. It has forgotten the view after a restart, or when the computer has slept: then `again` reads anew.
+// Poll for new messages while `live` is set. The server buffers them between polls. It loses the view after a restart
+// or when this computer sleeps, and `again` then reloads the list.
 function useTail(wanted, live, again) {
   const [state, setState] = useState({ rows: [], leftOut: 0, error: null });
   const key = JSON.stringify(wanted);
@@ -57,22 +57,22 @@ function useTail(wanted, live, again) {
     let known = false;
     let timer = 0;
     async function ask() {
-      let wait = LIVE_PAUSE;
+      let wait = LIVE_POLL_INTERVAL;
       try {
         take(await get(path("news", { ...wanted, view }), control.signal));
       } catch (error) {
         if (control.signal.aborted) return;
         setState((old) => ({ ...old, error }));
-        wait = FAULT_PAUSE;
+        wait = RETRY_DELAY;
       }
       timer = setTimeout(ask, wait);
     }
     function take({ begun, messages, left_out: leftOut, problems }) {
       if (begun && known) again();
       known = true;
-      if (problems.length) view = `${view}.`; // what has ended does not go on by itself
+      if (problems.length) view = `${view}.`; // a failed subscription is not retried, so start a new view
       setState((old) => ({
-        rows: [...messages.reverse(), ...(begun ? [] : old.rows)].slice(0, MOST_LIVE),
+        rows: [...messages.reverse(), ...(begun ? [] : old.rows)].slice(0, MAX_LIVE_MESSAGES),
         leftOut: (begun ? 0 : old.leftOut) + leftOut,
         error: problems.length ? new Error(problems[0].text) : null,
       }));
@@ -91,7 +91,7 @@ function Row({ message, stream, session, several, open: shown, onOpen }) {
   useEffect(() => {
     if (!shown || full) return;
     const { partition, offset } = message;
-    // The console answers with the next message if this one is gone.
+    // The server returns the next message if the requested one no longer exists.
     const take = (found) => setFull(found.offset === offset ? found : { error: new Error("This message is gone.") });
     get(path("message", { stream, partition, offset })).then(take, (error) => setFull({ error }));
   }, [shown]);
@@ -145,7 +145,7 @@ function Place({ at, change, single }) {
   </form>`;
 }
 
-// A time as an input of the kind datetime-local has it.
+// Convert a time to the value format of a datetime-local input.
 function local(text) {
   const time = new Date(text);
   if (Number.isNaN(time.getTime())) return "";
@@ -160,7 +160,7 @@ export function Messages({ at, stream, session }) {
   const live = at.live === "1";
   const single = stream.partitions === 1 || Boolean(at.partition);
   const filter = Object.fromEntries(FILTERS.map((name) => [name, at[name] || ""]));
-  const exact = at.match !== "part"; // servers check exact filters, which is much faster
+  const exact = at.match !== "part"; // servers apply exact filters themselves, which is much faster
   const where = { stream: stream.name, partition: at.partition || "", ...filter, exact };
   const backward = !at.start;
   const search = { ...where, start: at.start || "latest", back: backward };
@@ -173,7 +173,7 @@ export function Messages({ at, stream, session }) {
     <div class="tools">
       <${Place} key=${`${at.start}/${at.live}`} at=${at} change=${change} single=${single} />
       ${stream.partitions > 1 &&
-      (stream.partitions <= CHOICES
+      (stream.partitions <= MAX_PARTITION_CHOICES
         ? html`<select value=${at.partition || ""} aria-label="Partition" onChange=${(event) => change({ partition: event.target.value })}>
             <option value="">All partitions</option>${numbers.map((each) => html`<option key=${each} value=${each}>Partition ${each}</option>`)}</select>`
         : html`<input value=${at.partition || ""} aria-label="Partition" placeholder="Partition" inputmode="numeric"
@@ -206,12 +206,12 @@ export function Messages({ at, stream, session }) {
         : pages.busy
           ? html`<${Loading}>Reading …</${Loading}>`
           : html`<section class="card"><${Empty} title="No messages here">
-              ${pages.scanned ? `${plural(pages.scanned, "message")} searched, and none fits.` : live ? "New ones appear as they come." : "Publish one, or choose another place."}
+              ${pages.scanned ? `${plural(pages.scanned, "message")} searched, and none matches.` : live ? "New messages appear as they arrive." : "Publish one, or choose another start position."}
             </${Empty}></section>`}
     ${pages.page?.behind && html`<div class="more">
       ${pages.page.searched && html`<span>${plural(pages.scanned, "message")} searched so far</span>`}
       <button type="button" disabled=${pages.busy} onClick=${pages.more}>
-        ${pages.busy ? "Reading …" : pages.page.searched ? "Search on" : backward ? "Older messages" : "Newer messages"}</button>
+        ${pages.busy ? "Reading …" : pages.page.searched ? "Continue searching" : backward ? "Older messages" : "Newer messages"}</button>
     </div>`}
   `;
 }

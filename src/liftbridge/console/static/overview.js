@@ -1,4 +1,4 @@
-// Whether all is well; if not, what is wrong, since when, and what to do.
+// The overview page: the cluster's health, and each problem with its duration and advice.
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
 import { bytes, duration, plural, rate, short, whole } from "./format.js";
@@ -41,7 +41,7 @@ function Verdict({ data }) {
   const title = { good: "All is well", bad: "Something is wrong", warn: "Something needs attention" }[level] || "Health unknown";
   const text = {
     good: `${size}. ${totals.streams === 0 ? "There are no streams yet." : "Every partition can store and deliver messages."}`,
-    unknown: `${size}. The cluster does not tell this console whether all is well.`,
+    unknown: `${size}. The cluster does not report its health to this console.`,
   }[level] || `${plural(wrong.length, "problem")} in ${size}.`;
   return html`<header class="verdict ${level}">
     <span class="mark"><${Icon} name=${level === "good" ? "check" : level === "unknown" ? "help" : "alert"} /></span>
@@ -63,7 +63,7 @@ export function ServerState({ server }) {
 
 function Servers({ servers }) {
   const most = Math.max(1, ...servers.map((server) => server.leaders));
-  return html`<${Card} title="Servers" flush aside=${html`<a href=${link("cluster")}>Operate</a>`}>
+  return html`<${Card} title="Servers" flush aside=${html`<a href=${link("cluster")}>Manage</a>`}>
     <table>
       <thead><tr><th>Server</th><th>State</th><th class="wide">Leads</th><th class="number medium">On disk</th>
         <th class="medium">Version</th></tr></thead>
@@ -104,7 +104,7 @@ export function Overview() {
   return html`<${Loaded} state=${state}>${(data) => html`
     <${Verdict} data=${data} />
     ${data.missing.map((text) => html`<p class="missing" key=${text}>${text}</p>`)}
-    ${data.findings.length > 0 && html`<section class="findings" aria-label="What to know">
+    ${data.findings.length > 0 && html`<section class="findings" aria-label="Problems and notes">
       ${data.findings.map((finding) => html`<${Finding} key=${finding.key} finding=${finding} />`)}
     </section>`}
     <dl class="tiles">

@@ -1,4 +1,4 @@
-// Work queues: how many jobs wait, run and have died, and what to do with them.
+// The work queue pages: job counts, dead jobs, and the actions on them.
 import { path, useData } from "./api.js";
 import { Change } from "./change.js";
 import { Chart } from "./chart.js";
@@ -46,7 +46,7 @@ export function Queues({ at }) {
       onSearch=${(search) => change({ search })} /></div>
     <${Loaded} state=${state}>${(data) => html`
       <section class="card flush">${data.found === 0
-        ? html`<${Empty} title=${data.all ? "No queue fits the search" : "No work queues"}>
+        ? html`<${Empty} title=${data.all ? "No queue matches the search" : "No work queues"}>
             ${data.all ? `There are ${data.all}.` : "The workers of a group share the messages of a stream as jobs. The first one creates the queue."}</${Empty}>`
         : html`<table>
             <thead><tr><th>Stream and group</th><${Headings} /></tr></thead>
@@ -71,7 +71,7 @@ function QueueChange({ kind, job, queue, ...frame }) {
       given=${{ ...given, partition: job.partition, offset: job.offset }} ...${frame}>
       <p>${retry
         ? `The workers of this group get the job again, up to ${plural(queue.max_deliver, "time")}.`
-        : "The job is never retried. Its letter stays in the dead-letter stream."}</p></${Change}>`;
+        : "The job is never retried. Its dead letter stays in the dead-letter stream."}</p></${Change}>`;
   }
   if (kind === "pause") {
     return html`<${Change} title="Pause the queue" action="pause-queue" given=${given} button="Pause" ...${frame}>
@@ -93,7 +93,7 @@ function QueueChange({ kind, job, queue, ...frame }) {
   return html`<${Change} title=${dead ? "Drop dead jobs" : "Drop open jobs"} action="purge-queue" given=${{ ...given, dead }}
     button="Drop" danger ...${frame}>
     <p>${dead
-      ? `This drops ${plural(queue.dead, "dead job")}. The letters stay in their stream.`
+      ? `This drops ${plural(queue.dead, "dead job")}. The dead letters stay in their stream.`
       : `This drops ${plural(queue.waiting + queue.in_progress + queue.delayed, "job")}: all that are waiting, delayed or in progress. Other groups keep theirs.`}</p>
   </${Change}>`;
 }
@@ -104,11 +104,11 @@ function OpenJobs({ stream, jobs }) {
     <tbody>${jobs.map(({ partition, offset, deliveries, worker, due }) => html`<tr key=${`${partition}/${offset}`}>
       <td><a href=${link("message", { stream, partition, offset })}>${partition}/${offset}</a></td>
       <td class="number">${whole(deliveries)}</td>
-      <td>${worker ? `in progress at ${worker}` : due ? html`comes again at <${Time} at=${due} />` : "waiting"}</td>
+      <td>${worker ? `in progress at ${worker}` : due ? html`next attempt at <${Time} at=${due} />` : "waiting"}</td>
     </tr>`)}</tbody></table></${Card}>`;
 }
 
-// The list is read from the dead-letter stream, so it is loaded again only when the numbers change.
+// Listing dead jobs reads the dead-letter stream, so the list is reloaded only when the counts change.
 function DeadJobs({ queue, onChange }) {
   const [count, setCount] = useState(DEAD_JOBS[0]);
   const { stream, group, dead, dead_letters: letters } = queue;
@@ -144,7 +144,7 @@ export function Queue({ at, session }) {
           ${queue.paused ? button("resume", "Resume queue") : button("pause", "Pause queue")}</div></header>
       ${queue.problems.slice(0, PROBLEMS).map((text) => html`<p class="missing" key=${text}>${text}</p>`)}
       ${queue.problems.length > PROBLEMS && html`<p class="missing">and ${plural(queue.problems.length - PROBLEMS, "more problem")}</p>`}
-      ${queue.removed > 0 && html`<p class="missing">Retention or a purge of the stream has removed ${plural(queue.removed, "job")} that nobody had done.${" "}
+      ${queue.removed > 0 && html`<p class="missing">Retention or a purge of the stream has removed ${plural(queue.removed, "job")} that no worker had finished.${" "}
         ${queue.lost > 0 && button("lost", "Dismiss lost jobs")}</p>`}
       <dl class="tiles">${STATES.map(({ key, label }) => html`<${Tile} key=${key} name=${label[0].toUpperCase() + label.slice(1)}
         value=${queue.known ? short(queue[key]) : DASH} />`)}</dl>

@@ -1,4 +1,4 @@
-// Who reads a stream: groups, work queues, cursors and open subscriptions, with their lag.
+// The readers of a stream: groups, work queues, cursors and open subscriptions, with their lag.
 import { path, useData } from "./api.js";
 import { sentence } from "./change.js";
 import { whole } from "./format.js";

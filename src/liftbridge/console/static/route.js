@@ -1,8 +1,8 @@
-// Where the page is: `#/stream?name=orders`. Names are parameters, as a name may be anything. A reverse proxy may
-// serve the console below any path, because the server never sees what is behind the `#`.
+// Hash-based routing, as in `#/stream?name=orders`. Names are query parameters because they may contain any character.
+// The server never sees the fragment, so a reverse proxy can serve the console below any path.
 import { useEffect, useState } from "./lib.js";
 
-// The end of a URL; parameters without a value are left out.
+// Build a query string, omitting parameters without a value.
 export function query(parameters) {
   const given = Object.entries(parameters).filter(([, value]) => value != null && value !== "" && value !== false);
   return given.length ? `?${new URLSearchParams(given.map(([key, value]) => [key, value === true ? "1" : value]))}` : "";

@@ -1,4 +1,4 @@
-// One stream: its messages, its partitions, its readers, its settings, and what can be done with it.
+// The stream page, with tabs for its messages, partitions, readers and settings, and its actions.
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
 import { Ask, DeleteStream, EditStream, Publish, PurgeStream, SetNumber } from "./forms.js";
@@ -30,7 +30,7 @@ function Facts({ row }) {
   </dl>`;
 }
 
-// How a cell is shown, by the kind of its column.
+// The formatter for each kind of column.
 const CELLS = {
   number: short,
   offset: whole,
@@ -140,11 +140,11 @@ function Asked({ what, row, settings, session, onClose, onDone }) {
     case "writable":
       return html`<${Ask} title=${readonly ? `Make ${name} read-only?` : `Make ${name} writable?`} action="readonly-stream"
         button=${readonly ? "Make read-only" : "Make writable"} ...${common} given=${{ name, off: !readonly }}
-        text=${readonly ? "New messages are refused. Subscriptions end when they have read everything." : "It takes messages again."} />`;
+        text=${readonly ? "New messages are refused. Subscriptions end when they have read everything." : "It accepts messages again."} />`;
     case "partitions":
-      return html`<${SetNumber} title=${`Partitions of ${name}`} action="add-partitions" name="partitions" label="Partitions in all"
+      return html`<${SetNumber} title=${`Partitions of ${name}`} action="add-partitions" name="partitions" label="Total partitions"
         value=${row.partitions + 1} least=${row.partitions + 1} button="Add" ...${common}
-        text="There can only be more. Keys are then spread over all of them: new messages of a key may go to another partition." />`;
+        text="Partitions can only be added. Keys are then spread over all partitions, so new messages of a key may go to another partition." />`;
     case "replicas":
       return html`<${SetNumber} title=${`Replicas of ${name}`} action="set-replicas" name="replicas" label="Replicas of each partition"
         value=${row.replicas} least=${1} button="Change" ...${common}

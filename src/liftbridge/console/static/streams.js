@@ -1,4 +1,4 @@
-// All streams, searched, sorted and cut into pages by the server.
+// The stream list. The server does the searching, sorting and pagination.
 import { path, useData } from "./api.js";
 import { CreateStream } from "./forms.js";
 import { bytes, plural, rate, short, whole } from "./format.js";
@@ -58,7 +58,7 @@ export function Streams({ at, session }) {
     <${Loaded} state=${state}>${(data) => html`
       <section class="card flush">
         ${data.found === 0
-          ? html`<${Empty} title=${data.all ? "No stream fits the search" : "No streams yet"}>
+          ? html`<${Empty} title=${data.all ? "No stream matches the search" : "No streams yet"}>
               ${data.all ? `There are ${data.all}.` : "A stream records what is published on a NATS subject."}</${Empty}>`
           : html`<table class="streams">
               <thead><tr>

@@ -1,8 +1,8 @@
-// Parts that several pages use.
+// Components that several pages share.
 import { ago, exact, moment, whole } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 
-// Lines on a field of 20 by 20.
+// SVG paths of the icons, on a 20 by 20 grid.
 const SHAPES = {
   overview: "M3 11h4l2-6 3 11 2-5h3",
   streams: "M3 5h14M3 10h14M3 15h14",
@@ -34,7 +34,7 @@ export function Copy({ text, label = "Copy" }) {
   async function copy() {
     if (navigator.clipboard) await navigator.clipboard.writeText(text);
     else {
-      // Without HTTPS, browsers have this on localhost only.
+      // Without HTTPS, browsers provide navigator.clipboard only on localhost.
       const area = document.createElement("textarea");
       area.value = text;
       document.body.append(area);
@@ -50,7 +50,7 @@ export function Copy({ text, label = "Copy" }) {
   </button>`;
 }
 
-// Saves texts and bytes as one file.
+// Download strings and byte arrays as one file.
 export function save(pieces, name) {
   const link = document.createElement("a");
   link.href = URL.createObjectURL(new Blob(pieces));
@@ -99,14 +99,14 @@ export function Loading({ children = "Loading …" }) {
   return html`<div class="loading" role="status"><span></span>${children}</div>`;
 }
 
-// What a page shows until its data is there, and when it does not come.
+// Render the children once the data has loaded, and a spinner or the error until then.
 export function Loaded({ state, children }) {
   if (state.data) return children(state.data);
   if (state.error) return html`<${Problem} error=${state.error} again=${state.reload} />`;
   return html`<${Loading} />`;
 }
 
-// A search that the server does; it is asked when the typing stops.
+// A search field that calls `onSearch` when the user pauses typing.
 export function Search({ value = "", onSearch, label, placeholder }) {
   const [text, setText] = useState(value);
   const timer = useRef(0);
@@ -135,7 +135,7 @@ export function Pager({ first, count, found, onPage }) {
   </nav>`;
 }
 
-// The heading of a column by which the server sorts.
+// A column heading that selects the sort order.
 export function Sort({ name, order, down, onSort, children, class: kind = "" }) {
   const chosen = order === name;
   return html`<th class=${kind} aria-sort=${chosen ? (down ? "descending" : "ascending") : "none"}>
@@ -172,15 +172,15 @@ export function Dialog({ title, onClose, children, wide }) {
 
 // -- notices ------------------------------------------------------------------------------------------------------
 
-let tellAll = () => {};
+let showNotice = () => {};
 
-export function tell(text, level = "good") {
-  tellAll({ text, level, id: Math.random() });
+export function notify(text, level = "good") {
+  showNotice({ text, level, id: Math.random() });
 }
 
 export function Notices() {
   const [notices, setNotices] = useState([]);
-  tellAll = (notice) => {
+  showNotice = (notice) => {
     setNotices((old) => [...old.slice(-2), notice]);
     setTimeout(() => setNotices((old) => old.filter((each) => each !== notice)), 6000);
   };

@@ -1,18 +1,19 @@
-// The value of a message: as text, as JSON that folds, as hex, or decoded with Protobuf descriptors of the user.
+// Displays a message value as text, as collapsible JSON, in hexadecimal, or decoded with the user's Protobuf
+// descriptors.
 import { path, post } from "./api.js";
 import { sentence } from "./change.js";
 import { html, useEffect, useMemo, useState } from "./lib.js";
-import { Copy, Icon, save, tell } from "./ui.js";
+import { Copy, Icon, save, notify } from "./ui.js";
 
-const CHILDREN = 100; // of an object or a list at first
+const CHILDREN = 100; // entries of an object or array that are shown initially
 const HEX_BYTES = 4096;
 
-// Texts and numbers in JSON. Texts come first, so that digits in them are not taken for numbers.
+// Matches JSON strings and numbers. Strings come first, so that digits inside them are not taken for numbers.
 const PARTS = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/gs;
 const NUMBER = "\u0000number";
 
-// A number as it was written: JavaScript would round those beyond 2^53.
-class Exact {
+// A number in its original spelling, since JavaScript would round values beyond 2^53.
+class ExactNumber {
   constructor(text) {
     this.text = text;
   }
@@ -21,17 +22,17 @@ class Exact {
 export function parsed(text) {
   if (!/^\s*[[{"]/.test(text)) return undefined;
   try {
-    JSON.parse(text); // what is not valid now must not become so
-    // Not every browser tells the reviver how a number was written. So each one becomes an object with a text.
+    JSON.parse(text); // validate first, since the replacement could turn invalid JSON into valid JSON
+    // Not every browser gives the reviver a number's source text, so wrap each number in an object that holds it.
     const marked = text.replace(PARTS, (part) => (part[0] === '"' ? part : JSON.stringify({ [NUMBER]: part })));
-    return JSON.parse(marked, (_, value) => (value?.[NUMBER] === undefined ? value : new Exact(value[NUMBER])));
+    return JSON.parse(marked, (_, value) => (value?.[NUMBER] === undefined ? value : new ExactNumber(value[NUMBER])));
   } catch {
     return undefined;
   }
 }
 
 function Leaf({ value }) {
-  if (value instanceof Exact) return html`<span class="json-number">${value.text}</span>`;
+  if (value instanceof ExactNumber) return html`<span class="json-number">${value.text}</span>`;
   const kind = value === null ? "null" : typeof value;
   return html`<span class="json-${kind}">${JSON.stringify(value)}</span>`;
 }
@@ -39,7 +40,7 @@ function Leaf({ value }) {
 export function Json({ value, name, depth = 0 }) {
   const [most, setMost] = useState(CHILDREN);
   const label = name == null ? null : html`<span class="json-name">${name}</span>`;
-  if (value === null || typeof value !== "object" || value instanceof Exact) {
+  if (value === null || typeof value !== "object" || value instanceof ExactNumber) {
     return html`<div class="json-leaf">${label}<${Leaf} value=${value} /></div>`;
   }
   const entries = Array.isArray(value) ? value.map((each, i) => [i, each]) : Object.entries(value);
@@ -93,7 +94,7 @@ function remember(stream, known) {
   try {
     localStorage.setItem(storeName(stream), JSON.stringify(known));
   } catch {
-    tell("The browser has no room for the descriptors, and forgets them with this page.", "warn");
+    notify("The browser has no room for the descriptors, so they are lost when this page closes.", "warn");
   }
 }
 
@@ -137,7 +138,7 @@ function Protobuf({ value, stream }) {
   </div>`;
 }
 
-// -- all together -------------------------------------------------------------------------------------------------
+// -- value viewer -------------------------------------------------------------------------------------------------
 
 export function Value({ value, stream, name }) {
   const json = useMemo(() => (value.text == null ? undefined : parsed(value.text)), [value]);

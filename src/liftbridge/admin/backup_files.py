@@ -1,0 +1,104 @@
+"""Writes and reads backup files.
+
+A new file gets its final name only after it is complete and has been read back, so an interrupted backup
+leaves an older one untouched. An incomplete backup gets a different name, so that it never replaces a more
+complete one.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+from liftbridge.admin.deferred import backup_pb2, lc, trio
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.backup.reporting import Reporter
+from liftbridge.util.private_files import open_private
+
+if TYPE_CHECKING:
+    from liftbridge.backup.export import Export
+    from liftbridge.backup.file_format import Writable
+
+
+async def write_backup_file(
+    client: lc.Client, names: Sequence[str], path: Path, reporter: Reporter, *, deletions: bool
+) -> tuple[Export, Path]:
+    """Back up streams to a regular file, and return the export and the path that the file was given.
+
+    With `deletions`, a stream that is deleted meanwhile makes the backup incomplete.
+    """
+    # Write through a symlink, so that a link to the newest backup stays a link.
+    written = Path(os.path.realpath(path)) if path.is_symlink() else path
+    unfinished = written.with_name(f"{written.name}.unfinished")
+    with open_private(unfinished, replaced=written) as file:
+        try:
+            backup = await write_backup(client, file, names, reporter)
+            await trio.to_thread.run_sync(_sync_and_check, file, unfinished)
+            complete = backup.fault(deletions=deletions) is None
+            kept = written if complete else written.with_name(f"{written.name}.incomplete")
+            unfinished.replace(kept)
+        except BaseException:
+            with suppress(OSError):
+                unfinished.unlink()
+            raise
+    return backup, kept
+
+
+async def write_backup(client: lc.Client, file: Writable, names: Sequence[str], reporter: Reporter) -> Export:
+    """Write a backup of the named streams to an open file."""
+    from liftbridge.backup.export import Export
+    from liftbridge.backup.file_format import BackupWriter
+
+    writer = BackupWriter(file)
+    backup = Export(client, names, lambda block: trio.to_thread.run_sync(writer.write, block), reporter)
+    await backup.run()
+    await trio.to_thread.run_sync(writer.end)
+    return backup
+
+
+def _sync_and_check(file: BinaryIO, path: Path) -> None:
+    """Sync a new backup file and verify it by reading it back. Raises OSError or BackupFileError."""
+    from liftbridge.backup.file_format import read_blocks
+
+    file.flush()
+    os.fsync(file.fileno())
+    file.seek(0)
+    for _ in read_blocks(file, str(path)):
+        pass
+
+
+@contextmanager
+def open_backup_file(name: str) -> Iterator[Iterator[backup_pb2.Block]]:
+    """Open a backup file, or standard input for `-`, and yield its blocks. A truncated file fails at once."""
+    from liftbridge.backup.file_format import check_complete
+
+    if name == "-":
+        # Unbuffered, because a blocked read would hold the buffer's lock and keep the process from exiting.
+        with open(0, "rb", 0, closefd=False) as given:
+            yield _read_blocks(given, "standard input")
+        return
+    try:
+        file = Path(name).open("rb")  # noqa: SIM115  # closed below
+    except OSError as error:
+        raise _unreadable(name, error) from error
+    with file:
+        if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            check_complete(file, name)
+        yield _read_blocks(file, name)
+
+
+def _read_blocks(file: BinaryIO, name: str) -> Iterator[backup_pb2.Block]:
+    from liftbridge.backup.file_format import read_blocks
+
+    try:
+        yield from read_blocks(file, name)
+    except OSError as error:
+        raise _unreadable(name, error) from error
+
+
+def _unreadable(name: str, error: OSError) -> CommandError:
+    return CommandError(f"{name} cannot be read: {error.strerror or error}", Exit.USAGE)

@@ -1,0 +1,167 @@
+"""Resolves which servers a command connects to, and with which credentials.
+
+Flags take precedence over environment variables, which take precedence over the saved context. The default is
+a server on this machine. Each setting is resolved separately, with one exception: if a server is given
+without a context, the current context is ignored, because its certificate is meant for other servers.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from liftbridge.admin import context_file
+from liftbridge.admin.context_file import ConnectionContext
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit, unreadable_file_error
+from liftbridge.admin.values import seconds
+
+if TYPE_CHECKING:
+    import ssl
+
+
+DEFAULT_SERVER = "127.0.0.1:9292"
+DEFAULT_TIMEOUT = 10.0
+ENV_PREFIX = "LIFTBRIDGE_CLIENT_"
+
+
+_YES, _NO = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
+
+
+@dataclass(frozen=True)
+class ConnectionTarget:
+    """The fully resolved addresses, credentials and timeout of a connection."""
+
+    servers: tuple[str, ...]
+    tls: ssl.SSLContext | None
+    timeout: float
+    token: str | Path | None = field(default=None, repr=False)
+    """The token, or a token file that is reloaded when it changes."""
+
+    def connect(self, **settings: Any) -> AbstractAsyncContextManager[lc.Client]:
+        """Connect to the servers. `settings` are additional fields of the client's `Options`."""
+        options = lc.Options(timeout=self.timeout, ack_timeout=self.timeout, **settings)
+        options = replace(options, connect_timeout=min(options.connect_timeout, self.timeout))
+        return lc.connect(*self.servers, tls=self.tls, token=self.token, options=options, fail_fast=True)
+
+
+def check_addresses(servers: Iterable[str]) -> None:
+    """Raise ValueError if an address is invalid."""
+    if servers:
+        from liftbridge.client._connections.connection import split_address
+
+        for server in servers:
+            split_address(server)
+
+
+def from_environment(environ: Mapping[str, str]) -> ConnectionContext:
+    """Return the settings in the LIFTBRIDGE_CLIENT_* variables, ignoring empty ones. Raises CommandError."""
+    from liftbridge.util.user_text import unwrapped
+
+    names = ("SERVER", "TLS", "TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN_FILE", "TIMEOUT")
+    value = {name: unwrapped(environ.get(ENV_PREFIX + name, "")) or None for name in names}
+    tls = (value["TLS"] or "").lower()
+    if tls and tls not in (*_YES, *_NO):
+        raise CommandError(f"{ENV_PREFIX}TLS is {value['TLS']!r}; set it to true or false", Exit.USAGE)
+    timeout = value["TIMEOUT"]
+    try:
+        servers = [item.strip() for item in (value["SERVER"] or "").split(",") if item.strip()]
+        check_addresses(servers)
+        return ConnectionContext(
+            tuple(servers),
+            tls in _YES if tls else None,
+            value["TLS_CA"],
+            value["TLS_CERT"],
+            value["TLS_KEY"],
+            seconds(timeout) if timeout else None,
+            value["TOKEN_FILE"],
+        )
+    except ValueError as error:
+        raise CommandError(
+            f"environment variables {ENV_PREFIX}SERVER, {ENV_PREFIX}TIMEOUT: {error}", Exit.USAGE
+        ) from None
+
+
+def resolve_target(
+    context_name: str | None, flags: ConnectionContext, environ: Mapping[str, str]
+) -> ConnectionTarget:
+    """Merge the flags, the environment and the context. Raises CommandError if a setting is invalid."""
+    import ssl  # imported late, since --help does not need it
+
+    name = context_name or environ.get(ENV_PREFIX + "CONTEXT")
+    if not (name or flags.servers or environ.get(ENV_PREFIX + "SERVER")):
+        name = context_file.load(context_file.path(environ)).current
+    chosen = context_file.load(context_file.path(environ)).get(name) if name else ConnectionContext()
+    for overrides in (from_environment(environ), flags):
+        given = {key: value for key, value in vars(overrides).items() if value not in (None, ())}
+        chosen = replace(chosen, **given)
+    try:
+        check_addresses(chosen.servers)
+    except ValueError as error:
+        raise CommandError(f"context {name!r}: {error}; save the context again", Exit.USAGE) from None
+    files = tuple(_expand_path(file) for file in (chosen.ca, chosen.certificate, chosen.key))
+    ca, certificate, key = files
+    wanted = any(files) if chosen.tls is None else chosen.tls
+    try:
+        tls = lc.tls_context(ca=ca, certificate=certificate, key=key) if wanted else None
+    except ValueError as error:
+        raise CommandError(f"--tls-key: {error}", Exit.USAGE) from error
+    except ssl.SSLError as error:
+        shown = ", ".join(file for file in files if file)
+        reason = (error.reason or "no certificate or key in PEM form").lower().replace("_", " ")
+        text = f"{shown}: cannot be used for TLS ({reason}); give PEM files, and the certificate's own key"
+        raise CommandError(text, Exit.USAGE) from error
+    except OSError as error:
+        missing = next((file for file in files if file and not os.access(file, os.R_OK)), "a TLS file")
+        raise unreadable_file_error(missing, error) from error
+    token = _resolve_token(flags, _expand_path(chosen.token_file), environ)
+    return ConnectionTarget(
+        chosen.servers or (DEFAULT_SERVER,), tls, chosen.timeout or DEFAULT_TIMEOUT, token
+    )
+
+
+def _resolve_token(
+    flags: ConnectionContext, file: str | None, environ: Mapping[str, str]
+) -> str | Path | None:
+    """Return the client's token or token file. Raises CommandError, whose message never contains the token.
+
+    `--token-file` takes precedence over LIFTBRIDGE_CLIENT_TOKEN, which takes precedence over a token file
+    named by the environment or the context.
+    """
+    from liftbridge.client._connections.credentials import read_token
+    from liftbridge.protocol.credentials import credentials_in
+
+    variable = ENV_PREFIX + "TOKEN"
+    given = None if flags.token_file else environ.get(variable)
+    where = variable if given else str(file)
+    try:
+        if given:
+            return credentials_in(os.fsencode(given))
+        if file is not None:
+            _check_private(Path(file))
+            read_token(Path(file))
+    except OSError as error:
+        raise unreadable_file_error(where, error) from error
+    except ValueError as error:
+        raise CommandError(f"{where}: {error}", Exit.USAGE) from None
+    return None if file is None else Path(file)
+
+
+def _check_private(path: Path) -> None:
+    """Raise ValueError if users outside the file's owner and group have access to it."""
+    if path.stat().st_mode & 0o007:
+        raise ValueError(f"everybody on this machine may use it; `chmod 600 {path}` keeps it private")
+
+
+def _expand_path(file: str | None) -> str | None:
+    """Expand a path that was given in a flag, a variable or a context. Raises CommandError."""
+    from liftbridge.util.user_text import path_in
+
+    try:
+        return file and str(path_in(file))
+    except ValueError as error:
+        raise CommandError(f"{file}: {error}", Exit.USAGE) from None

@@ -1,0 +1,1 @@
+"""The local servers of `liftbridge dev`: their configuration, their NATS server, and their supervision."""

@@ -1,0 +1,1 @@
+"""Writes streams to Parquet, Arrow and CSV files."""

@@ -1,0 +1,174 @@
+"""Finds and deletes consumer groups, with fallbacks for older servers and restricted clients.
+
+Without the `DescribeGroups` call, the API returns a group only by its id, and its assignments only to its
+members. Requesting assignments counts as a heartbeat, so doing it on behalf of a member would keep a dead
+member in the group. The fallback therefore reconstructs groups and members from the join and leave events in
+the activity stream, and reads positions from the cursor `__group:<id>` of each partition. It cannot find
+groups without members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from liftbridge.admin.deferred import anyio, lc
+from liftbridge.admin.errors import CommandError
+from liftbridge.admin.reading.activity import events
+from liftbridge.admin.streams.contents import MAX_CONCURRENT_REQUESTS
+from liftbridge.util.words import ACTIVITY_STREAM, RESERVED_NAMES
+
+if TYPE_CHECKING:
+    from liftbridge.client import ConsumerGroup, ConsumerPosition, GroupInfo, StreamInfo
+
+_MAX_GROUPS_PER_REQUEST = 1000  # so that the ids fit into one request
+_GROUP_CURSOR_PREFIX = "__group:"
+
+Members = Mapping[str, Sequence[str]]
+"""The subscribed streams of each member, by consumer id."""
+
+
+@dataclass(frozen=True)
+class GroupListing:
+    """Consumer groups by id, with warnings about information that could not be retrieved."""
+
+    groups: Mapping[str, ConsumerGroup]
+    members_known: bool = True
+    warnings: Sequence[str] = ()
+
+
+async def find_groups(client: lc.Client, ids: Sequence[str]) -> GroupListing:
+    """Return the given groups, or all groups if `ids` is empty."""
+    try:
+        found = await client.cluster.groups(ids)
+    except (lc.UnsupportedError, lc.PermissionDeniedError):
+        return await (describe_groups(client, ids) if ids else list_groups(client))
+    warnings = [f"groups or positions may be missing: {found.incomplete}"] if found.incomplete else []
+    return GroupListing(found.groups, warnings=warnings)
+
+
+async def list_groups(client: lc.Client) -> GroupListing:
+    """Find all groups with members in the activity stream. Raises CommandError if that stream is disabled."""
+    try:
+        members = await _members_of_groups(client)
+    except CommandError as error:
+        text = f"groups cannot be listed: {error}. With its id, `liftbridge group describe ID` shows a group"
+        raise CommandError(text, error.status) from error
+    groups = await _existing_groups(client, sorted(members))
+    return GroupListing({name: _group(info, members[name], ()) for name, info in sorted(groups.items())})
+
+
+async def describe_groups(client: lc.Client, ids: Sequence[str]) -> GroupListing:
+    """Reconstruct the given groups and their positions. Groups without members are omitted."""
+    groups = await _existing_groups(client, ids)
+    warnings: list[str] = []
+    members: dict[str, dict[str, list[str]]] | None = None
+    try:
+        members = await _members_of_groups(client)
+    except (CommandError, lc.PermissionDeniedError) as error:
+        warnings.append(f"members are not known: {error}")
+    streams = (await client.metadata()).streams
+    found = {}
+    for name, info in groups.items():
+        of_group = None if members is None else members.get(name, {})
+        positions = await _positions(client, name, of_group, streams, warnings)
+        found[name] = _group(info, of_group or {}, positions)
+    return GroupListing(found, members is not None, warnings)
+
+
+def _group(info: GroupInfo, members: Members, positions: Sequence[ConsumerPosition]) -> ConsumerGroup:
+    listed = [
+        lc.ConsumerMember(name, dict.fromkeys(streams, ())) for name, streams in sorted(members.items())
+    ]
+    return lc.ConsumerGroup(info.id, info.coordinator, info.epoch, tuple(listed), tuple(positions))
+
+
+async def _members_of_groups(client: lc.Client) -> dict[str, dict[str, list[str]]]:
+    """Replay the activity stream, and return each group's members with their subscribed streams."""
+    groups: dict[str, dict[str, list[str]]] = {}
+    async for found in events(client, "earliest", "latest"):
+        for event in found:
+            group, consumer = str(event.detail.get("group_id")), str(event.detail.get("consumer_id"))
+            if event.op == "join-consumer-group":
+                streams = event.detail["streams"]
+                assert isinstance(streams, list)
+                groups.setdefault(group, {})[consumer] = streams
+            elif event.op == "leave-consumer-group":
+                groups.get(group, {}).pop(consumer, None)
+    return groups
+
+
+async def _existing_groups(client: lc.Client, ids: Sequence[str]) -> dict[str, GroupInfo]:
+    found: dict[str, GroupInfo] = {}
+    for first in range(0, len(ids), _MAX_GROUPS_PER_REQUEST):
+        # Name one stream, because an empty list would return the metadata of all streams.
+        asked = await client.metadata(
+            streams=[ACTIVITY_STREAM], groups=ids[first : first + _MAX_GROUPS_PER_REQUEST]
+        )
+        found |= asked.groups
+    return found
+
+
+async def _positions(
+    client: lc.Client,
+    group: str,
+    members: Members | None,
+    streams: Mapping[str, StreamInfo],
+    warnings: list[str],
+) -> list[ConsumerPosition]:
+    """Return a group's position in each partition that it subscribes to or has a cursor for."""
+    wanted = {stream for each in (members or {}).values() for stream in each}
+    found: list[ConsumerPosition] = []
+    limit = anyio.CapacityLimiter(MAX_CONCURRENT_REQUESTS)
+
+    async def ask(stream: str, number: int, end: int) -> None:
+        async with limit:
+            handled = await client.fetch_cursor(_GROUP_CURSOR_PREFIX + group, stream, number)
+        if handled >= 0:
+            found.append(lc.ConsumerPosition(stream, number, handled, end, max(0, end - handled)))
+        elif stream in wanted:
+            found.append(lc.ConsumerPosition(stream, number, end=end))
+
+    try:
+        async with anyio.create_task_group() as tasks:
+            for name, info in streams.items():
+                if name not in RESERVED_NAMES and (name in wanted or members is None):
+                    for number, partition in info.partitions.items():
+                        tasks.start_soon(ask, info.name, number, partition.high_watermark)
+    except BaseException as error:
+        first = getattr(error, "exceptions", (error,))[0]
+        if not isinstance(first, (lc.NotFoundError, lc.PermissionDeniedError)):
+            raise
+        warnings.append(f"positions are not known: {first}")
+        return []
+    return sorted(found, key=lambda position: (position.stream, position.partition))
+
+
+async def delete_group(client: lc.Client, name: str) -> int:
+    """Delete the positions of a group without members, and return how many there were.
+
+    Older servers have no call for this, and older policies do not allow it. In both cases the positions are
+    deleted one by one, which needs the permissions `DescribeGroups` and `SetCursor`.
+    """
+    try:
+        return await client.cluster.delete_group(name)
+    except (lc.UnsupportedError, lc.PermissionDeniedError) as refusal:
+        try:
+            found = await client.cluster.groups([name])
+        except lc.PermissionDeniedError:
+            raise refusal from None
+    group = found.groups.get(name, lc.ConsumerGroup(name))
+    if group.members:
+        names = ", ".join(repr(member.id) for member in group.members[:3])
+        text = f"group {name!r} has members, such as {names}: stop them first"
+        raise lc.RpcError(lc.StatusCode.FAILED_PRECONDITION, text)
+    if found.incomplete:
+        text = f"the positions of group {name!r} are not known: {found.incomplete}"
+        raise lc.RpcError(lc.StatusCode.FAILED_PRECONDITION, text)
+    stored = [each for each in group.positions if each.position is not None]
+    for each in stored:
+        await client.set_cursor(
+            _GROUP_CURSOR_PREFIX + name, each.stream, each.partition, -1
+        )  # -1 means no position
+    return len(stored)

@@ -1,0 +1,3 @@
+"""Operations on log files: finding, reading, repairing, comparing and republishing them."""
+
+LOG_DIRECTORIES = "a data directory, its streams directory, the directory of a stream, or that of a partition"

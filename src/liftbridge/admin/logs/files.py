@@ -1,0 +1,159 @@
+"""Finds partition logs in a data directory, reads their records, and repairs them, without a server."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from liftbridge.admin.errors import CommandError
+from liftbridge.admin.logs import LOG_DIRECTORIES
+from liftbridge.broker.datadir.identity import LOCK_FILE
+from liftbridge.log.accept_loss import Repaired, repair
+from liftbridge.log.batch_codec import BatchCodec
+from liftbridge.log.encryption_keys import Keyring, key_of, unwrap
+from liftbridge.log.errors import LogError
+from liftbridge.log.inspect import Finding, LogInspector, is_segment_name
+from liftbridge.log.inspection_results import Batch, Segment
+from liftbridge.log.layout import HEADER_BLOCK, Record, parse_records
+from liftbridge.log.segments import PlainBodies
+
+
+def find_partitions(directory: Path) -> list[Path]:
+    """Return the sorted partition directories at or below `directory`. Raises CommandError or OSError."""
+    if not directory.is_dir():
+        raise CommandError(f"{directory}: there is no such directory; name {LOG_DIRECTORIES}")
+    if any(is_segment_name(entry.name) for entry in directory.iterdir()):
+        return [directory]
+    streams = directory / "streams"
+    if streams.is_dir():
+        directory = streams
+    found = list(_partitions_of(directory))
+    for stream in sorted(directory.iterdir()):
+        if _is_uuid(stream.name) and stream.is_dir():
+            found += _partitions_of(stream)
+    if not found:
+        raise CommandError(f"{directory}: there is no log in it; name {LOG_DIRECTORIES}")
+    return found
+
+
+def _partitions_of(stream: Path) -> Iterator[Path]:
+    names = [entry.name for entry in stream.iterdir() if entry.name.isdecimal() and entry.is_dir()]
+    for name in sorted(names, key=lambda name: (len(name), name)):
+        yield stream / name
+
+
+def _is_uuid(name: str) -> bool:
+    try:
+        uuid.UUID(name)
+    except ValueError:
+        return False
+    return True
+
+
+def has_server(partition: Path) -> bool:
+    """Guess whether a server is running on the data directory that contains the partition.
+
+    This does not try the server's lock, because a server that was starting at that moment would find it
+    taken. A wrong guess is harmless: it only affects whether an unfinished write is reported.
+    """
+    lock = partition.absolute().parent.parent.parent / LOCK_FILE
+    try:
+        process = int(lock.read_text())
+        inode = lock.stat().st_ino
+        os.kill(process, 0)
+    except PermissionError:
+        return True
+    except (OSError, ValueError, OverflowError):
+        return False
+    try:
+        locks = Path("/proc/locks").read_text().splitlines()
+    except OSError:
+        return True  # not Linux; the process exists, though its pid may have been reused
+    return any(
+        f" {process} " in line and line.split()[5].endswith(f":{inode}") for line in locks if "FLOCK" in line
+    )
+
+
+def read_records(partition: Path, offset: int, damaged: Callable[[Finding], None]) -> Iterator[Record]:
+    """Yield a partition's records from `offset` on, skipping damage and reporting it to `damaged`."""
+    inspector = LogInspector(partition, live=True, first_offset=offset)
+    codec: BatchCodec | None = None
+    for item in inspector.items():
+        if isinstance(item, Finding) and item.damage:
+            damaged(item)
+        elif isinstance(item, Segment):
+            codec = None
+        elif isinstance(item, Batch) and item.problem is None:
+            records = item.records()
+            if records is None:
+                codec = codec or _segment_codec(inspector, item.path)
+                records = _decrypt_records(item, codec)
+            yield from (record for record in records if record.offset >= offset)
+
+
+def _segment_codec(inspector: LogInspector, segment: Path) -> BatchCodec:
+    """Return the codec that decrypts the batches of an encrypted segment."""
+    assert inspector.stream_id is not None, "the partition's path contains the stream id"
+    assert inspector.partition is not None, "the partition's path contains its number"
+    try:
+        with segment.open("rb") as file:
+            key = key_of(file.read(HEADER_BLOCK), segment)
+        data_key = None if key is None else unwrap(key, Keyring.load(os.environ), segment)
+    except (LogError, ValueError) as error:
+        raise CommandError(f"{segment} cannot be read: {error}") from error
+    return BatchCodec(inspector.stream_id, inspector.partition, data_key=data_key)
+
+
+def _decrypt_records(batch: Batch, codec: BatchCodec) -> Iterator[Record]:
+    header = batch.header
+    assert batch.body is not None, "a batch with a valid checksum has a body"
+    try:
+        body = codec.decode(
+            batch.body,
+            attributes=header.attributes,
+            base_offset=header.base_offset,
+            epoch=header.epoch,
+            count=header.count,
+            last_delta=header.last_delta,
+            base_timestamp=header.base_timestamp,
+            max_timestamp=header.max_timestamp,
+            raw_length=header.raw_length,
+        )
+    except ValueError as error:
+        raise CommandError(f"{batch.path} cannot be read: {error}") from error
+    return parse_records(header, body)
+
+
+def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repaired]:
+    """Discard the damaged messages of a log that `inspector` has read. Raises CommandError."""
+    if inspector.stream_id is None or inspector.partition is None:
+        raise CommandError(
+            f"{partition}: no file identifies its stream; restore one segment file from a copy"
+        )
+    with _lock_data_directory(partition):
+        try:
+            return repair(partition, inspector.stream_id, inspector.partition, PlainBodies())
+        except LogError as error:
+            raise CommandError(str(error)) from error
+
+
+@contextmanager
+def _lock_data_directory(partition: Path) -> Iterator[None]:
+    """Hold the lock of the partition's data directory, if it has one, so that no server can start."""
+    lock = partition.absolute().parent.parent.parent / LOCK_FILE
+    if not lock.exists():
+        yield
+        return
+    descriptor = os.open(lock, os.O_RDWR | os.O_CLOEXEC)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise CommandError(f"a server runs on {lock.parent}; stop it, then repair") from error
+        yield
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,1 @@
+"""Input formats for publishing, plain NATS publishing, and republishing of stored messages."""

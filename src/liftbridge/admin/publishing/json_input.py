@@ -1,0 +1,107 @@
+"""Parses JSON input incrementally: one object per line, multi-line objects, or an array of objects.
+
+Each object is returned as soon as it is complete, so an array of any size needs little memory. A value that
+no further input could make valid is reported immediately.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from typing import Any
+
+_BETWEEN = re.compile(r"\s*")
+_BETWEEN_ITEMS = re.compile(r"[\s,]*")
+_MAX_TOKEN_LENGTH = 16
+"""A parse error this close to the end of the input may only be a truncated keyword or string escape."""
+_LARGE_VALUE_SIZE = 4 << 20
+"""A larger incomplete value is parsed again only after its size has doubled, to keep the total time linear.
+"""
+
+
+class JsonReader:
+    """An incremental parser that extracts JSON values from chunks of UTF-8."""
+
+    def __init__(self) -> None:
+        self._decoder = codecs.getincrementaldecoder("utf-8")()
+        self._decode = json.JSONDecoder().raw_decode
+        self._parts: list[str] = []
+        self._size = 0
+        self._wanted = 0
+        self._line = 1
+        self._begun = False
+        self._in_array = False
+
+    def feed(self, chunk: bytes, *, last: bool) -> list[tuple[int, Any]]:
+        """Return the values that `chunk` completes, with their line numbers. A ValueError as a value ends
+        the input.
+        """
+        wrong: ValueError | None = None
+        try:
+            text = self._decoder.decode(chunk, last)
+        except UnicodeDecodeError as error:
+            text, wrong = error.object[: error.start].decode(), error
+        self._parts.append(text)
+        self._size += len(text)
+        if self._size < self._wanted and not last and wrong is None:
+            return []
+        return self._values("".join(self._parts), last=last, wrong=wrong)
+
+    def _values(self, text: str, *, last: bool, wrong: ValueError | None) -> list[tuple[int, Any]]:
+        found: list[tuple[int, Any]] = []
+        position = 0
+        while True:
+            start = self._skip(text, position)
+            self._line += text.count("\n", position, start)
+            position = start
+            if position == len(text):
+                if wrong is None and last and self._in_array:
+                    wrong = ValueError("the array has no end: the input is cut off")
+                break
+            try:
+                value, end = self._decode(text, position)
+            except json.JSONDecodeError as error:
+                if last or not _may_be_incomplete(text, error):
+                    wrong = wrong or ValueError(
+                        f"{error.msg}, at {text[error.pos : error.pos + _MAX_TOKEN_LENGTH]!r}"
+                    )
+                break
+            except RecursionError:
+                wrong = ValueError("it is nested too deeply")
+                break
+            found.append((self._line, value))
+            self._line += text.count("\n", position, end)
+            position = end
+        if wrong is not None:
+            found.append((self._line, wrong))
+        rest = text[position:]
+        self._parts, self._size = [rest], len(rest)
+        self._wanted = 2 * len(rest) if len(rest) > _LARGE_VALUE_SIZE else 0
+        return found
+
+    def _skip(self, text: str, position: int) -> int:
+        """Skip whitespace, commas and the brackets of the top-level array, and return the new position."""
+        while True:
+            found = (_BETWEEN_ITEMS if self._in_array else _BETWEEN).match(text, position)
+            assert found is not None, "the pattern also matches an empty string"
+            position = found.end()
+            if position < len(text) and text[position] == "[" and not self._begun:
+                self._in_array = True
+            elif position < len(text) and text[position] == "]" and self._in_array:
+                self._in_array = False
+            else:
+                self._begun = self._begun or position < len(text)
+                return position
+            self._begun = True
+            position += 1
+
+
+def _may_be_incomplete(text: str, error: json.JSONDecodeError) -> bool:
+    """Return whether a parse error may only mean that the rest of the value has not arrived yet."""
+    if error.msg.startswith("Invalid control character"):
+        return False
+    rest = text[error.pos :]
+    if not rest.strip() or error.msg.startswith("Unterminated string"):
+        return True
+    return len(rest) < _MAX_TOKEN_LENGTH and "\n" not in rest

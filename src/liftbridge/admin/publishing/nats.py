@@ -1,0 +1,105 @@
+"""Sends plain NATS messages without acks, for `liftbridge publish --nats`.
+
+nats-py uses asyncio, so its event loop runs in a worker thread. It is given one batch at a time, so a slow
+NATS server slows down the reading of the input. The flush after each batch confirms that the server has
+received it, and NATS reports a refused publish before it responds to the flush.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+import nats
+import nats.errors
+import trio
+
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.net.nats.credentials import read_login
+
+CONNECT_TIMEOUT = 5
+FLUSH_TIMEOUT = 30
+
+
+async def publish(
+    url: str, credentials: str | None, subject: str, batches: AsyncIterator[Sequence[bytes]]
+) -> int:
+    """Send all values and return their number. Raises CommandError if NATS is unreachable or refuses one."""
+    loop = asyncio.SelectorEventLoop()
+    sent = 0
+    errors: list[Exception] = []
+    try:
+        client = await _in_loop(loop, url, _connect(url, credentials, errors))
+        try:
+            async for values in batches:
+                await _in_loop(loop, url, _send(client, subject, values, errors))
+                sent += len(values)
+        finally:
+            with trio.CancelScope(shield=True):
+                await _in_loop(loop, url, client.close())
+    finally:
+        loop.close()
+    return sent
+
+
+async def _in_loop(loop: asyncio.AbstractEventLoop, url: str, work: Any) -> Any:
+    try:
+        return await trio.to_thread.run_sync(loop.run_until_complete, work)
+    except CommandError as error:
+        raise CommandError(f"{url}: {error}", error.status) from error
+    except (OSError, nats.errors.Error, asyncio.TimeoutError, ValueError) as error:
+        status = Exit.DENIED if isinstance(error, nats.errors.AuthorizationError) else Exit.UNAVAILABLE
+        if isinstance(error, (nats.errors.BadSubjectError, ValueError)):
+            status = Exit.FAILED
+        text = f"cannot publish through {url}: {error or type(error).__name__}; is this the NATS server?"
+        raise CommandError(text, status) from error
+
+
+async def _connect(url: str, credentials: str | None, errors: list[Exception]) -> Any:
+    """Connect to NATS. Errors that the server reports later are appended to `errors`."""
+
+    async def note(error: Exception) -> None:
+        """Record an error, because nats-py raises no exception for a refused message."""
+        errors.append(error)
+
+    more = {} if credentials is None else read_login(credentials)
+    try:
+        client = await nats.connect(
+            url,
+            allow_reconnect=False,
+            max_reconnect_attempts=1,
+            connect_timeout=CONNECT_TIMEOUT,
+            error_cb=note,
+            **more,
+        )
+    except nats.errors.NoServersError:
+        raise (errors[-1] if errors else ConnectionError("no answer")) from None
+    errors.clear()
+    return client
+
+
+async def _send(client: Any, subject: str, values: Sequence[bytes], errors: list[Exception]) -> None:
+    """Publish a batch. Raises CommandError if NATS refuses any of its messages."""
+    for value in values:
+        if len(value) > client.max_payload:
+            raise CommandError(
+                f"a message has {len(value)} bytes, and this NATS server accepts {client.max_payload}; raise "
+                "its max_payload, or publish smaller messages",
+                Exit.FAILED,
+            )
+        await client.publish(subject, value)
+    # Wait until the server has the batch, which bounds nats-py's buffer. Flush twice, because the first PING
+    # overtakes messages that were queued in the same event loop iteration.
+    try:
+        for _ in range(2):
+            await client.flush(timeout=FLUSH_TIMEOUT)
+    except nats.errors.Error as error:
+        raise client.last_error or error from None
+    if errors:
+        text = str(errors[0]).removeprefix("nats: ")
+        raise CommandError(
+            f"NATS refuses the message: {text}; let its user publish there, or use the login of another user "
+            "(--nats-creds)",
+            Exit.DENIED,
+        )

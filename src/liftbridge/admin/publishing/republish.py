@@ -1,0 +1,168 @@
+"""Publishes a stored message as a new one, for `liftbridge stream publish-again` and the console.
+
+The key, value and headers are kept byte for byte, except for headers that applied only to the first publish:
+`Nats-Msg-Id` would make the leader drop the message as a duplicate, and the `Nats-Expected-*` conditions no
+longer hold. The message gets a new producer sequence number, and its time to live restarts.
+
+A copy of a dead letter would only be a second dead letter. Unless another stream is named, its job is retried
+instead, for the one group in which it failed.
+
+Invariant: the message keeps its subject only if the target stream records that subject. A copied stream's
+messages carry the subjects of the original stream, and must not be published there by mistake.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, NamedTuple
+
+from liftbridge.admin.deferred import lc
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.values import MAX_OFFSET
+from liftbridge.util.words import ADDED_HEADERS
+
+if TYPE_CHECKING:
+    from liftbridge.client import Ack, Message, StreamInfo
+
+_TTL_HEADER = "nats-ttl"  # servers match this header name case-insensitively
+_ID_HEADER = "Nats-Msg-Id"
+# The dead-letter headers are dropped too, so that the copy does not count as a second dead letter.
+_DEAD_LETTER_PREFIX = "Liftbridge-Dead-"
+_DROPPED_HEADER_PREFIXES = ("Nats-Expected-", _DEAD_LETTER_PREFIX)
+
+
+class DeadJobRef(NamedTuple):
+    """The identity of the job that a dead letter stands for."""
+
+    stream: str
+    group: str
+    partition: int
+    offset: int
+
+
+class RepublishPlan(NamedTuple):
+    """The message, destination and header changes of a planned republish."""
+
+    message: Message
+    """The message with the headers that will be published."""
+    stream: str
+    partition: int
+    subject: str
+    """The subject to publish on, or empty to publish directly to the partition."""
+    left_out: list[str]
+    """The names of the headers that are dropped."""
+    ttl: bytes | None
+    """The stored message's time to live."""
+    job: DeadJobRef | None
+    """For a dead letter, the job that is retried instead of publishing anything."""
+
+
+async def prepare(
+    client: lc.Client, stream: str, partition: int, offset: int, to: str, *, no_ttl: bool
+) -> RepublishPlan:
+    """Read a message and plan how to republish it to the stream `to`, or to its own stream if that is empty.
+
+    Raises CommandError if there is no such message.
+    """
+    message = await _read(client, stream, partition, offset)
+    target = await client.stream(to or stream)
+    if target.name != stream:
+        partition = lc.partition_of_key(message.key, len(target.partitions)) if message.key else 0
+    own = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
+    left_out = sorted(
+        name
+        for name in own
+        if name == _ID_HEADER
+        or name.startswith(_DROPPED_HEADER_PREFIXES)
+        or (no_ttl and name.lower() == _TTL_HEADER)
+    )
+    return RepublishPlan(
+        message._replace(headers={name: value for name, value in own.items() if name not in left_out}),
+        target.name,
+        partition,
+        message.subject if _keeps_subject(message, target, partition) else "",
+        left_out,
+        next((value for name, value in own.items() if name.lower() == _TTL_HEADER), None),
+        _job_of(message, stream) if target.name == stream else None,
+    )
+
+
+def _job_of(message: Message, stream: str) -> DeadJobRef | None:
+    """Return the job that a dead letter stands for, or None for any other message.
+
+    The job's stream is derived from the dead-letter stream's name, because the header is stale after a
+    restore under a new name.
+    """
+    try:
+        group, partition, offset = (
+            message.headers[_DEAD_LETTER_PREFIX + name] for name in ("Group", "Partition", "Offset")
+        )
+        job = DeadJobRef(stream.removesuffix(".dead"), group.decode(), int(partition), int(offset))
+    except (KeyError, ValueError):
+        return None
+    is_valid = 0 <= job.partition < 2**31 and 0 <= job.offset <= MAX_OFFSET
+    return job if is_valid and job.stream != stream else None
+
+
+async def retry(client: lc.Client, job: DeadJobRef) -> str:
+    """Retry a dead job and return a sentence about the result. Raises CommandError if its queue lacks it."""
+    name = f"job {job.offset} of partition {job.partition} of stream {job.stream}"
+    as_new_job = f"`--to {shlex.quote(job.stream)}` publishes it as a new job, for all groups"
+    try:
+        before = await client.cluster.retry_job(job.stream, job.group, job.offset, partition=job.partition)
+    except lc.UnsupportedError as error:
+        text = f"this is a dead letter, and the server cannot retry a single job ({error.message})"
+        raise CommandError(f"{text}. `queue retry` retries all dead jobs, and {as_new_job}") from error
+    except lc.NotFoundError as error:
+        text = f"this is the dead letter of {name}, whose queue is gone: {error.message}"
+        raise CommandError(f"{text}. {as_new_job}", Exit.NOT_FOUND) from error
+    if before is lc.JobState.FINISHED:
+        text = f"this is the dead letter of {name}, which has since been done, dropped or erased"
+        raise CommandError(f"{text}. {as_new_job}", Exit.NOT_FOUND)
+    verb = "was sent back to" if before is lc.JobState.DEAD else "is already back in"
+    return f"{name} {verb} the queue of group {job.group}"
+
+
+async def publish(client: lc.Client, plan: RepublishPlan) -> Ack:
+    """Publish the planned message. On a subject, the ack may come from another stream that records it."""
+    value, key, headers = plan.message.value, plan.message.key, plan.message.headers
+    if plan.subject:
+        ack = await client.publish_to_subject(plan.subject, value, key=key, headers=headers)
+    else:
+        ack = await client.publish(plan.stream, value, key=key, headers=headers, partition=plan.partition)
+    assert ack is not None, "the default ack policy returns an ack"
+    return ack._replace(partition=plan.partition) if ack.stream == plan.stream else ack
+
+
+def describe_ack(ack: Ack) -> str:
+    """Describe where a message was stored."""
+    if ack.partition < 0:
+        return f"the streams that record {ack.subject}; stream {ack.stream} has it at offset {ack.offset}"
+    return f"partition {ack.partition} of stream {ack.stream} at offset {ack.offset}"
+
+
+async def _read(client: lc.Client, stream: str, partition: int, offset: int) -> Message:
+    if offset <= (await client.partition(stream, partition)).high_watermark:
+        # Read in reverse, where an offset before the oldest message is not an error.
+        async with client.subscribe(stream, partition, start=offset, stop=offset, reverse=True) as messages:
+            async for message in messages:
+                if message.offset == offset:
+                    return message
+    where = f"partition {partition} of stream {stream!r}"
+    text = f"{where} has no message {offset}: it has expired, was removed, or does not exist yet"
+    raise CommandError(text, Exit.NOT_FOUND)
+
+
+def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool:
+    """Return whether the message must be published on its subject in order to keep that subject.
+
+    A paused or read-only partition is always published to directly, so that it resumes or reports why it
+    refuses the message.
+    """
+    from liftbridge.client._subscribe.filters import Filter
+
+    recorded = [f"{each}.{partition}" if partition else each for each in target.subjects]
+    state = target.partitions[partition]
+    if message.subject == recorded[0] or state.paused or state.readonly:
+        return False
+    return Filter.of(recorded).has_subject(message.subject)

@@ -1,0 +1,1 @@
+"""Helpers for reading streams: subscriptions, merging by time, and the activity stream."""

@@ -1,0 +1,75 @@
+"""Reads subscriptions in batches, treating an empty range or a read-only partition as a normal end."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from liftbridge.admin.deferred import lc
+
+if TYPE_CHECKING:
+    from liftbridge.client import Message, StopPosition, StreamInfo
+
+
+@dataclass(frozen=True)
+class NewestMessages:
+    """A start position that selects the newest `count` messages."""
+
+    count: int
+
+
+def is_time(position: object) -> bool:
+    return isinstance(position, datetime) or (
+        not isinstance(position, (str, int, NewestMessages, type(None)))
+        and isinstance(position, lc.Timestamp)
+    )
+
+
+async def newest_offsets(client: lc.Client, info: StreamInfo, partitions: Sequence[int]) -> dict[int, int]:
+    """Return each partition's newest offset, or -1 if empty. Raises RpcError if a leader is down."""
+    newest = {}
+    for number in partitions:
+        partition = info.partitions.get(number)
+        if partition is None:
+            continue  # the subscription will report the missing partition
+        # Fall back to the stream's metadata if the partition is paused, or if the client may subscribe but
+        # not fetch partition metadata.
+        with suppress(lc.PermissionDeniedError):
+            if not partition.paused:
+                partition = await client.partition(info.name, number)
+        newest[number] = partition.newest_offset
+    return newest
+
+
+async def batches(
+    subscription: lc.Subscription, stop: StopPosition, live: list[lc.Subscription]
+) -> AsyncGenerator[list[Message], None]:
+    """Yield a subscription's messages in batches. The subscription is in the list `live` while it is open."""
+    async with aclosing(progress_steps(subscription, stop, live)) as steps:
+        async for step in steps:
+            if step.messages:
+                yield step.messages
+
+
+async def progress_steps(
+    subscription: lc.Subscription, stop: StopPosition, live: list[lc.Subscription]
+) -> AsyncGenerator[lc.Progress, None]:
+    """Like `batches`, but yield `Progress` objects, which have no messages if a filter skipped them all."""
+    try:
+        async with subscription:
+            live.append(subscription)
+            try:
+                while step := await subscription.progress():
+                    yield step
+            finally:
+                live.remove(subscription)
+    except lc.PartitionReadonlyError:
+        return
+    except lc.RpcError as error:
+        # The server reports an empty range as an error. That is expected if it ends at a time or `latest`.
+        empty = isinstance(error, lc.InvalidArgumentError) or error.reason == lc.Reason.EMPTY_RANGE
+        if not empty or not (stop == "latest" or is_time(stop)):
+            raise

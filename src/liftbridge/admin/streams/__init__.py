@@ -1,0 +1,1 @@
+"""Collects and summarises the contents and the readers of streams."""

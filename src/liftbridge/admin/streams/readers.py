@@ -1,0 +1,125 @@
+"""Finds and summarises the readers of a stream: groups, work queues, cursors and subscriptions."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from liftbridge.admin.deferred import lc
+from liftbridge.util.formatting import counted, time_as_text
+
+if TYPE_CHECKING:
+    from liftbridge.client import ConsumerPosition, OpenSubscription, QueueReader, StreamReaders
+
+
+class ReaderSummary(NamedTuple):
+    """A consumer group, a work queue, a cursor, or the subscriptions of one client connection."""
+
+    kind: str
+    name: str
+    partitions: int
+    lag: int | None
+    """The total lag in the partitions where it is known, or None if it is known in none."""
+    details: str
+
+
+def member_name(subscription: OpenSubscription) -> str:
+    return f"{subscription.group}/{subscription.consumer}" if subscription.group else ""
+
+
+async def find_readers(client: lc.Client, stream: str) -> StreamReaders:
+    """Fetch the readers of a stream. An RPC error is returned in `incomplete` instead of being raised."""
+    try:
+        return await client.cluster.readers(stream)
+    except lc.RpcError as error:
+        return lc.StreamReaders(incomplete=(f"the readers are not known: {error}",))
+
+
+def readers_document(found: StreamReaders) -> dict[str, object]:
+    from dataclasses import asdict  # imported late, since --help does not need it
+
+    def positions(every: Iterable[ConsumerPosition]) -> list[dict[str, object]]:
+        return [
+            {"partition": at.partition, "position": at.position, "end": at.end, "lag": at.lag} for at in every
+        ]
+
+    return {
+        "groups": [
+            {
+                "group": name,
+                "members": [
+                    {"consumer": each.id, "partitions": [n for share in each.streams.values() for n in share]}
+                    for each in group.members
+                ],
+                "partitions": positions(group.positions),
+                "lag": _lag(group.positions),
+            }
+            for name, group in found.groups.items()
+        ],
+        "queues": [asdict(each) for each in found.queues],
+        "cursors": [
+            {"cursor": name, "partitions": positions(every), "lag": _lag(every)}
+            for name, every in found.cursors.items()
+        ],
+        "subscriptions": [asdict(each) for each in found.subscriptions],
+        "incomplete": list(found.incomplete),
+    }
+
+
+def summary_of(found: StreamReaders) -> list[ReaderSummary]:
+    """Summarise groups, queues, cursors and subscribers, each kind sorted by descending lag."""
+    groups = [
+        ReaderSummary(
+            "group", name, len(each.positions), _lag(each.positions), counted(len(each.members), "member")
+        )
+        for name, each in found.groups.items()
+    ]
+    by_queue: defaultdict[str, list[QueueReader]] = defaultdict(list)
+    for queue in found.queues:
+        by_queue[queue.group].append(queue)
+    queues = [
+        ReaderSummary(
+            "queue",
+            name,
+            len(every),
+            _lag(every),
+            counted(len({w for at in every for w in at.workers}), "worker"),
+        )
+        for name, every in by_queue.items()
+    ]
+    cursors = [
+        ReaderSummary("cursor", name, len(each), _lag(each), "") for name, each in found.cursors.items()
+    ]
+    by_client: defaultdict[tuple[str, ...], list[OpenSubscription]] = defaultdict(list)
+    for each in found.subscriptions:
+        by_client[each.broker, each.address, each.client, each.group, each.consumer].append(each)
+    subscribers = [_subscriber(every) for every in by_client.values()]
+    return [
+        reader
+        for kind in (groups, queues, cursors, subscribers)
+        for reader in sorted(kind, key=lambda reader: (-(reader.lag or 0), reader.name))
+    ]
+
+
+def _subscriber(every: Sequence[OpenSubscription]) -> ReaderSummary:
+    first = min(every, key=lambda each: each.since)
+    details = (
+        f"member {member_name(first)}" if first.group else "",
+        "filtered" if any(each.filtered for each in every) else "",
+        "in reverse" if any(each.reverse for each in every) else "",
+        f"on {first.broker} since {time_as_text(first.since)[:19]}Z",
+        first.agent.partition(" ")[0],
+    )
+    return ReaderSummary(
+        "subscription",
+        f"{first.client} at {first.address}" if first.client else first.address,
+        len({each.partition for each in every}),
+        sum(each.lag for each in every),
+        ", ".join(filter(None, details)),
+    )
+
+
+def _lag(positions: Iterable[ConsumerPosition | QueueReader]) -> int | None:
+    known = [each.lag for each in positions if each.lag is not None]
+    return sum(known) if known else None

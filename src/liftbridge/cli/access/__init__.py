@@ -1,0 +1,1 @@
+"""The commands for connections and credentials: `context`, `token` and `nats-permissions`."""

@@ -1,0 +1,53 @@
+"""The table of commands. `main.py` dispatches through it, and `--help` and shell completion list it.
+
+A command is a module with a function `parser()`, whose parser sets the default `run` to the function that
+executes the command. Modules are imported on demand, so that a command that sends one request does not load
+the server.
+"""
+
+from __future__ import annotations
+
+# Each command's module below `liftbridge.cli` and its summary, in the order of `--help`.
+COMMANDS = {
+    "dev": ("servers.dev", "start a local server with NATS, for development"),
+    "console": ("monitoring.console", "serve the web console for a cluster"),
+    "stream": ("streams.stream", "create, list, inspect, edit, pause and delete streams"),
+    "publish": ("messages.publish", "publish a message, or the lines of a file"),
+    "subscribe": ("messages.subscribe", "print the messages of a stream"),
+    "get": ("messages.get", "print the newest message of a key or subject"),
+    "explain": ("messages.explain", "show the history of one message: times, replicas, readers"),
+    "table": ("messages.table", "write a stream to a Parquet, Arrow or CSV file"),
+    "cursor": ("consumers.cursor", "read and set cursors (stored consumer positions)"),
+    "group": ("consumers.group", "inspect consumer groups and their lag, and reset their positions"),
+    "queue": ("consumers.queue", "inspect work queues, and retry or drop their jobs"),
+    "backup": ("transfer.backup", "back up streams and consumer positions to a file or object storage"),
+    "restore": ("transfer.restore", "restore streams from a backup, with the same offsets"),
+    "mirror": ("transfer.mirror", "mirror a stream from another cluster, and promote the mirror"),
+    "cluster": ("clusters.cluster", "check a cluster's health, drain and remove servers, move partitions"),
+    "top": ("monitoring.top", "show streams and their message rates"),
+    "events": ("monitoring.events", "print stream and consumer group events"),
+    "context": ("access.context", "save and select named connections"),
+    "token": ("access.token", "create, list and revoke client tokens; no server is needed"),
+    "nats-permissions": ("access.nats_permissions", "print the users and permissions that NATS needs"),
+    "import": ("transfer.importing", "import the data of the original Liftbridge server"),
+    "log": ("logs.log", "verify, dump and repair log files; no server is needed"),
+    "sim": ("servers.sim", "run the consensus core under simulated faults; no server is needed"),
+    "cheat": ("shell.cheat", "print examples of the most common commands"),
+    "completion": ("shell.completion", "print a completion script for bash, zsh or fish"),
+}
+
+SHELLS = ("bash", "zsh", "fish")
+"""The shells for which a completion script can be generated."""
+
+# Aliases of commands. `SHORT_ACTIONS` in `common/parsing.py` has the aliases of actions.
+SHORT_COMMANDS = {
+    "pub": ("publish",),
+    "sub": ("subscribe",),
+    "ls": ("stream", "list"),
+    "rm": ("stream", "delete"),
+}
+
+
+def module_of(command: str) -> str:
+    """Return the name of the module that implements a command."""
+    return f"liftbridge.cli.{COMMANDS[command][0]}"

@@ -1,0 +1,202 @@
+"""`liftbridge log verify`: checks log files, and optionally compares them with a running cluster.
+
+The command opens files read-only and takes no lock, so it can run beside a server. An incomplete write at the
+end of a log is not damage, because the server truncates it at its next start.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from liftbridge import client as lc
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.logs.comparison import LogComparison, OffsetRanges, compare_partition
+from liftbridge.admin.logs.files import has_server
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.common.session import run
+from liftbridge.cli.logs import DAMAGED, INTACT, UNUSABLE
+from liftbridge.cli.logs.dump import finding_as_json, finding_as_text, size_as_text
+from liftbridge.log.files import SEGMENT_SUFFIX
+from liftbridge.log.inspect import Finding, LogInspector
+from liftbridge.log.layout import HEADER_BLOCK
+from liftbridge.util.formatting import counted
+from liftbridge.util.progress import ProgressBar
+
+MAX_FINDINGS = 1000  # kept per partition; further findings are only counted
+LIVE_ATTEMPTS = 3  # a concurrent write can look like damage, so a live log that seems damaged is read again
+
+
+def verify_all(options: argparse.Namespace, partitions: list[Path]) -> int:
+    damaged = 0
+    for number, partition in enumerate(partitions, 1):
+        live = has_server(partition)
+        inspector, findings, damage = _inspect(partition, live, f"{number} of {len(partitions)}")
+        damaged += damage > 0
+        if options.json:
+            print(json.dumps(_partition_as_json(inspector, findings, damage)))
+        else:
+            _print_partition(inspector, findings, damage, options.quiet)
+    if options.json:
+        print(json.dumps({"type": "total", "partitions": len(partitions), "damaged": damaged}))
+    elif not options.quiet:
+        print(f"{counted(len(partitions), 'partition')} verified, {damaged or 'none'} with damage")
+    if options.server:
+        sys.stdout.flush()
+        failed, same = compare(options, partitions)
+        if failed:
+            return UNUSABLE
+        damaged += not same
+    return DAMAGED if damaged else INTACT
+
+
+def _inspect(partition: Path, live: bool, label: str) -> tuple[LogInspector, list[Finding], int]:
+    """Read a log, and return the inspector, the findings, and the number of findings that are damage."""
+    for _ in range(LIVE_ATTEMPTS if live else 1):
+        findings: list[Finding] = []
+        damage = 0
+        with ProgressBar(_size_of(partition), label) as progress:
+            inspector = LogInspector(partition, live=live, read=_progress_callback(progress))
+            for item in inspector.items():
+                if isinstance(item, Finding):
+                    damage += item.damage
+                    if len(findings) < MAX_FINDINGS:
+                        findings.append(item)
+        if not damage:
+            break
+    return inspector, findings, damage
+
+
+def _size_of(partition: Path) -> int:
+    total = 0
+    for entry in partition.iterdir():
+        with suppress(FileNotFoundError):  # a running server may remove files
+            if entry.suffix == SEGMENT_SUFFIX:
+                total += max(0, entry.stat().st_size - HEADER_BLOCK)
+    return total
+
+
+def _progress_callback(progress: ProgressBar) -> Callable[[int], None]:
+    done = 0
+
+    def count(read: int) -> None:
+        nonlocal done
+        done += read
+        progress.update(done)
+
+    return count
+
+
+def _partition_as_json(inspector: LogInspector, findings: list[Finding], damage: int) -> dict[str, object]:
+    totals = inspector.totals
+    return {
+        "type": "partition",
+        "directory": str(inspector.directory),
+        "stream": None if inspector.stream_id is None else str(inspector.stream_id),
+        "partition": inspector.partition,
+        "damaged": damage > 0,
+        "running_server": inspector.live,
+        "segments": totals.segments,
+        "batches": totals.batches,
+        "records": totals.records,
+        "start_offset": inspector.start_offset,
+        "next_offset": inspector.next_offset,
+        "bytes": totals.size_bytes,
+        "tail_bytes": totals.tail_bytes,
+        "allocated_bytes": totals.allocated_bytes,
+        "batches_not_decoded": totals.unopened,
+        "epochs": [{"epoch": epoch, "start_offset": offset} for epoch, offset in totals.epochs],
+        "findings": [finding_as_json(finding) for finding in findings],
+    }
+
+
+def _print_partition(inspector: LogInspector, findings: list[Finding], damage: int, quiet: bool) -> None:
+    if quiet and not damage:
+        return
+    print(f"{inspector.directory}: {'DAMAGED' if damage else 'well'}")
+    if not quiet:
+        for line in _summary(inspector):
+            print(f"  {line}")
+    for finding in findings:
+        if finding.damage or not quiet:
+            print(f"  {finding_as_text(finding, inspector.directory)}")
+            print(f"    -> {finding.advice}")
+    if damage and len(findings) == MAX_FINDINGS:
+        print(f"  further findings are omitted; {damage} in total are damage")
+    sys.stdout.flush()
+
+
+def _summary(inspector: LogInspector) -> Iterator[str]:
+    totals = inspector.totals
+    start, following = inspector.start_offset, inspector.next_offset
+    offsets = f"offsets {start} to {'unknown' if following is None else following - 1}"
+    if following == start:
+        offsets = f"no messages, {following or 0} is the next offset"
+    yield (
+        f"{offsets}; {counted(totals.records, 'message')} in {counted(totals.batches, 'batch')}, "
+        f"{counted(totals.segments, 'segment')}, {size_as_text(totals.size_bytes)}"
+    )
+    if totals.epochs:
+        shown = ", ".join(f"{epoch} from offset {offset}" for epoch, offset in totals.epochs[-8:])
+        yield f"leader epochs: {'..., ' if len(totals.epochs) > 8 else ''}{shown}"
+    if totals.unopened:
+        yield f"{counted(totals.unopened, 'batch')} encrypted: checksum good, not decoded"
+    if totals.allocated_bytes:
+        yield f"{size_as_text(totals.allocated_bytes)} are allocated ahead"
+    if inspector.live:
+        yield "a server runs here: what it was writing at the end is left out"
+
+
+def compare(options: argparse.Namespace, partitions: Sequence[Path]) -> tuple[int, bool]:
+    """Compare partitions with the cluster at `options.server`, and print the results.
+
+    Returns the exit status of the connection, and whether all messages match.
+    """
+    results: list[bool] = []
+    return run(options, partial(_compare_all, partitions, results)), all(results)
+
+
+async def _compare_all(
+    partitions: Sequence[Path],
+    results: list[bool],
+    options: argparse.Namespace,
+    client: lc.Client,
+    output: CommandOutput,
+) -> None:
+    # A directory is named after its stream's id, so the cluster has to supply the stream's name.
+    contents = {
+        (each.stream_id, number): (name, each)
+        for (name, number), each in (await client.cluster.contents()).items()
+        if each.stream_id
+    }
+    for directory in partitions:
+        path = directory.absolute()
+        known = contents.get((path.parent.name, int(path.name)))
+        if known is None:
+            results.append(False)
+            text = f"{directory}: the cluster has no such partition, or its leader cannot be asked"
+            output.result(text, {"type": "comparison", "directory": str(directory), "known": False})
+            continue
+        name, partition = known
+        found = await compare_partition(client, directory, name, partition)
+        results.append(found.matches)
+        _print_comparison(output, directory, f"{plain(name)}/{path.name}", found)
+
+
+def _print_comparison(output: CommandOutput, directory: Path, name: str, found: LogComparison) -> None:
+    texts = {
+        "different": "other messages at the offsets",
+        "damaged": "damaged here, and whole in the cluster: the offsets",
+        "missing": "missing here: the offsets",
+        "lost": "damaged in the cluster: the offsets",
+    }
+    ranges: dict[str, OffsetRanges] = {key: getattr(found, key) for key in texts}
+    lines = [f"{directory}: {found.equal} messages are the same as in {name}"]
+    lines += [f"  {texts[key]} {offsets}" for key, offsets in ranges.items() if offsets]
+    document = {"type": "comparison", "directory": str(directory), "known": True, "equal": found.equal}
+    output.result("\n".join(lines), {**document, **{key: offsets.found for key, offsets in ranges.items()}})

@@ -1,0 +1,441 @@
+"""`liftbridge subscribe`: prints the messages of a stream.
+
+Positions behave as in the API, with two exceptions that match what users expect. An empty range prints
+nothing, whereas the server returns an error. And with `--reverse` this command applies the stop time itself,
+because the server would include one older message.
+
+Several partitions are read in two phases. The messages that exist when the command starts are merged by time,
+and later messages are printed as they arrive. With `--all-partitions`, partitions that are added meanwhile
+are read from their first message.
+
+The server applies `--subject`, `--key` and `--header`, and this command applies `--key-match`. Without a stop
+position, the command waits for new messages and reconnects until the client's retry timeout expires, or
+forever with `--follow`.
+
+Invariant: the output consists of complete messages, each once, in offset order within a partition.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from typing import TYPE_CHECKING
+
+from liftbridge.admin.deferred import lc, trio
+from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.formatting import plain
+from liftbridge.admin.reading.subscriptions import NewestMessages, is_time, newest_offsets, progress_steps
+from liftbridge.admin.reading.time_order import Batches, in_time_order, start_of_newest
+from liftbridge.admin.values import check_text
+from liftbridge.cli.common.output import CommandOutput, note
+from liftbridge.cli.common.parsing import CommandParser, argument, integer
+from liftbridge.cli.common.session import add_connection, completes, run
+from liftbridge.cli.messages.filters import SubscribeFilter, add_header_filter
+from liftbridge.cli.messages.formats import add_format_flags, formatter_of
+from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
+from liftbridge.util.progress import ProgressBar
+
+if TYPE_CHECKING:
+    from liftbridge.client import Message, StartPosition, StopPosition, StreamInfo
+
+_LIVENESS_POLL_INTERVAL = 0.5  # seconds
+# Options that select what to read. With --group, the group's assignment decides that.
+_NOT_WITH_GROUP = ("partition", "all_partitions", "stop", "reverse", "resume", "read_replica", "follow")
+
+
+def parser() -> argparse.ArgumentParser:
+    top = CommandParser(
+        prog="liftbridge subscribe",
+        description="Print the stored messages of a stream, then new ones as they arrive.",
+        epilog="A position is an offset, a time (2026-03-01T12:00:00Z, '5m ago', now, @1772366400), or one "
+        "of the keywords earliest, latest and new.",
+    )
+    completes(top.add_argument("stream", help="name of the stream"), "stream")
+    partitions = top.add_mutually_exclusive_group()
+    partitions.add_argument(
+        "--partition",
+        "-p",
+        type=integer(0),
+        action="append",
+        metavar="N",
+        help="read this partition; may be repeated (default: 0)",
+    )
+    partitions.add_argument(
+        "--all-partitions", "-a", action="store_true", help="read all partitions, merged by time"
+    )
+    top.add_argument(
+        "--group",
+        "-g",
+        type=argument(check_text),
+        metavar="ID",
+        help="read as a member of this consumer group, continuing from the group's position",
+    )
+    add_positions(top)
+    top.add_argument("--reverse", action="store_true", help="read from newest to oldest")
+    top.add_argument("--count", "-n", type=integer(1), metavar="N", help="stop after N messages")
+    top.add_argument("--resume", action="store_true", help="resume the partition if it is paused")
+    top.add_argument("--read-replica", action="store_true", help="allow reading from any in-sync replica")
+    chosen = top.add_argument_group("filters", "A message is printed only if it matches all filters.")
+    chosen.add_argument(
+        "--subject",
+        action="append",
+        type=argument(check_text),
+        metavar="SUBJECT",
+        help="only this subject, which may contain the wildcards * and >; may be repeated",
+    )
+    chosen.add_argument("--key", action="append", metavar="KEY", help="only this key; may be repeated")
+    chosen.add_argument(
+        "--key-match",
+        metavar="REGEX",
+        help="only keys that match this regular expression, anywhere unless ^ or $ is used",
+    )
+    add_header_filter(chosen)
+    add_format_flags(top)
+    add_connection(top)
+    top.set_defaults(run=_command)
+    return top
+
+
+def _command(options: argparse.Namespace) -> int:
+    # If the command would stop by itself, Ctrl-C counts as an interruption rather than as success.
+    endless = options.stop is None and options.count is None and not options.reverse
+    if options.group is not None:
+        return run(options, _subscribe_as_member, endless=endless)
+    return run(options, _subscribe, endless=endless, retry_forever=options.follow)
+
+
+async def _subscribe_as_member(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    """Print the messages of the partitions that the group assigns to this member.
+
+    The group stores its position, so the next run continues after the last printed message. Messages that the
+    filters skip also count as read.
+    """
+    start = _start_of_group(options)
+    filters, form = SubscribeFilter(options), formatter_of(options, several=True)
+    left = options.count
+    await client.stream(options.stream)  # fail if the stream is missing, since the group would wait for it
+    async with client.consumer(
+        options.group,
+        streams=[options.stream],
+        start=start,
+        subjects=filters.subjects,
+        keys=filters.keys,
+        headers=filters.headers,
+    ) as messages:
+        async for message in messages:
+            if filters.wanted(message):
+                await output.stream(form(message))
+                left = None if left is None else left - 1
+            if left == 0:
+                # Requesting the next message marks this one as processed.
+                with trio.move_on_after(0):
+                    await anext(messages, None)
+                return
+
+
+def _start_of_group(options: argparse.Namespace) -> StartPosition:
+    """Return the start position for partitions in which the group has no position. Raises CommandError."""
+    for name in _NOT_WITH_GROUP:
+        if getattr(options, name):
+            flag = {"stop": "--to"}.get(name, f"--{name.replace('_', '-')}")
+            text = f"{flag} cannot be used with --group: the group decides what this member reads"
+            raise CommandError(text, Exit.USAGE)
+    if isinstance(options.start, NewestMessages):
+        raise CommandError("--group cannot be combined with --last or --from -N", Exit.USAGE)
+    return "earliest" if options.start is None else options.start
+
+
+async def _subscribe(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    start, stop = check_positions(options, reverse=options.reverse)
+    count = options.count
+    if options.reverse and isinstance(start, NewestMessages):
+        count = min(start.count, count or start.count)
+        start = "latest"
+    filters = SubscribeFilter(options)
+    info = await _stream(client, options.stream)
+    partitions = _partitions(options, info, output)
+    reading = _PartitionReader(client, options, info, stop, filters)
+    ends: Mapping[int, int] = {}
+    if len(partitions) > 1 or isinstance(start, (int, NewestMessages)) or isinstance(stop, int):
+        ends = await newest_offsets(client, info, partitions)
+        check_offsets(start, stop, ends, (lambda text: None) if options.reverse else output.note)
+    starts = await reading.starts(start, partitions, ends)
+    printer = _MessagePrinter(
+        output, formatter_of(options, several=len(partitions) > 1), filters.wanted, count
+    )
+    with reading.progress(output):
+        async with reporting_outages(reading.subscriptions), trio.open_nursery() as readers:
+            printer.on_limit = readers.cancel_scope.cancel
+            if len(partitions) > 1:
+                await reading.print_stored(starts, ends, printer)
+                starts = reading.live_starts(starts, ends)
+            for number, begin in starts.items():
+                reading.begin(readers, number, begin, printer)
+            if options.all_partitions and starts and stop is None and not options.reverse:
+                reading.watch_added(readers, printer)
+
+
+async def _stream(client: lc.Client, name: str) -> StreamInfo:
+    """Fetch a stream's metadata. If `name` is really a subject, the error names a stream that records it."""
+    try:
+        return await client.stream(name)
+    except lc.NotFoundError:
+        from liftbridge.protocol.subjects import covers
+
+        for info in (await client.metadata()).streams.values():
+            if any(covers(subject.split("."), name.split(".")) for subject in info.subjects):
+                text = f"{name!r} is a subject, which stream {info.name!r} records: subscribe to that"
+                raise CommandError(text, Exit.NOT_FOUND) from None
+        raise
+
+
+def _partitions(options: argparse.Namespace, info: StreamInfo, output: CommandOutput) -> list[int]:
+    """Return the partitions to read. Raises CommandError if one does not exist."""
+    if options.all_partitions:
+        return sorted(info.partitions)
+    chosen = sorted(set(options.partition or [0]))
+    missing = [number for number in chosen if number not in info.partitions]
+    if missing:
+        text = f"stream {info.name!r} has no partition {missing[0]}; `liftbridge stream info` shows them"
+        raise CommandError(text, Exit.NOT_FOUND)
+    if options.partition is None and len(info.partitions) > 1:
+        output.note(
+            f"this is partition 0 of {len(info.partitions)} of stream {info.name}; --all-partitions reads "
+            "all of them"
+        )
+    return chosen
+
+
+class _PartitionReader:
+    """The subscriptions of one `subscribe` command, and their progress bar."""
+
+    def __init__(
+        self,
+        client: lc.Client,
+        options: argparse.Namespace,
+        info: StreamInfo,
+        stop: StopPosition,
+        filters: SubscribeFilter,
+    ) -> None:
+        self._client = client
+        self._options = options
+        self._info = info
+        self._stop = stop
+        self._filters = filters
+        self._progress: ProgressBar | None = None
+        self._total = self._done = 0
+        self._open = 0  # partitions that are still being read
+        self._on_metadata: Callable[[StreamInfo], None] | None = None
+        self.subscriptions: list[lc.Subscription] = []
+
+    def progress(self, output: CommandOutput) -> ProgressBar:
+        """Create the progress bar, which is shown only for a bounded read whose output is redirected."""
+        ends = self._stop is not None or self._options.reverse
+        label = f"reading {plain(self._options.stream)}"
+        self._progress = ProgressBar(1, label, wanted=ends and not output.terminal)
+        return self._progress
+
+    async def starts(
+        self,
+        start: StartPosition | NewestMessages,
+        partitions: Sequence[int],
+        ends: Mapping[int, int],
+    ) -> dict[int, StartPosition]:
+        """Return the start position of each partition."""
+        if not isinstance(start, NewestMessages):
+            return dict.fromkeys(partitions, start)
+        async with AsyncExitStack() as stack:
+            sources = {}
+            for number in partitions:
+                newest = self._messages(number, "latest", None, reverse=True)
+                sources[number] = await stack.enter_async_context(aclosing(newest))
+            begins = await start_of_newest(sources, start.count, self._filters.wanted)
+        found = {number: begins.get(number, ends[number] + 1) for number in partitions}
+        if isinstance(self._stop, int):
+            return {number: begin for number, begin in found.items() if begin <= self._stop}
+        return {**found}
+
+    async def print_stored(
+        self, starts: Mapping[int, StartPosition], ends: Mapping[int, int], printer: _MessagePrinter
+    ) -> None:
+        """Print the stored messages of several partitions, merged by time."""
+        reverse = self._options.reverse
+        async with AsyncExitStack() as stack:
+            sources = {}
+            for number, start in starts.items():
+                if reverse:
+                    source = self._messages(number, start, self._stop, reverse=True)
+                elif _has_stored(start, ends[number]):
+                    source = self._messages(number, start, self._end(ends[number]), finite=True)
+                else:
+                    continue
+                sources[number] = await stack.enter_async_context(aclosing(source))
+            merged = await stack.enter_async_context(aclosing(in_time_order(sources, reverse=reverse)))
+            async for batch in merged:
+                await self._print(batch, printer)
+
+    def live_starts(
+        self, starts: Mapping[int, StartPosition], ends: Mapping[int, int]
+    ) -> dict[int, StartPosition]:
+        """Return where each partition continues after `print_stored`, omitting those that are finished."""
+        stop = self._stop
+        if self._options.reverse or not (stop is None or isinstance(stop, int)):
+            return {}
+        found: dict[int, StartPosition] = {}
+        for number, start in starts.items():
+            end = ends[number]
+            if stop is not None and stop <= end:
+                continue
+            if not _has_stored(start, end):
+                found[number] = start
+            elif not self._info.partitions[number].readonly:
+                found[number] = end + 1
+        return found
+
+    def begin(
+        self, readers: trio.Nursery, number: int, start: StartPosition, printer: _MessagePrinter
+    ) -> None:
+        """Start a task that prints one partition up to the stop position."""
+        self._open += 1
+        readers.start_soon(self._print_partition, number, start, printer)
+
+    def watch_added(self, readers: trio.Nursery, printer: _MessagePrinter) -> None:
+        """Also print partitions that are added to the stream while others are still being read."""
+        known = set(self._info.partitions)
+
+        def on_metadata(info: StreamInfo) -> None:
+            for number in sorted(info.partitions.keys() - known):
+                known.add(number)
+                printer.form = formatter_of(self._options, several=True)
+                self.begin(readers, number, "earliest", printer)
+
+        self._on_metadata = on_metadata
+        self._client.partition_watch.begin(self._info.name, on_metadata)
+
+    async def _print_partition(self, number: int, start: StartPosition, printer: _MessagePrinter) -> None:
+        source = self._messages(number, start, self._stop, reverse=self._options.reverse)
+        try:
+            async with aclosing(source) as messages:
+                async for batch in messages:
+                    await self._print(batch, printer)
+        finally:
+            self._open -= 1
+            if not self._open and self._on_metadata is not None:
+                self._client.partition_watch.end(self._on_metadata)
+
+    def _end(self, newest: int) -> StopPosition:
+        """Return the stop position for a partition's stored messages, given its newest offset."""
+        if is_time(self._stop):
+            return self._stop
+        return min(self._stop, newest) if isinstance(self._stop, int) else newest
+
+    async def _messages(
+        self,
+        number: int,
+        start: StartPosition,
+        stop: StopPosition,
+        *,
+        reverse: bool = False,
+        finite: bool = False,
+    ) -> Batches:
+        """Yield batches from one partition. `finite` means that the log already reaches `stop`."""
+        from liftbridge.client.values import nanoseconds_of
+
+        floor = nanoseconds_of(stop) if reverse and is_time(stop) else None  # type: ignore[arg-type]
+        subscription = self._client.subscribe(
+            self._options.stream,
+            number,
+            start=start,
+            stop=None if floor is not None else stop,
+            reverse=reverse,
+            resume=self._options.resume,
+            read_replica=self._options.read_replica,
+            subjects=self._filters.subjects,
+            keys=self._filters.keys,
+            headers=self._filters.headers,
+        )
+        async with aclosing(
+            progress_steps(subscription, "latest" if finite else stop, self.subscriptions)
+        ) as steps:
+            async for step in steps:
+                batch = step.messages
+                kept = (
+                    batch if floor is None else [message for message in batch if message.timestamp >= floor]
+                )
+                if step.skipped:
+                    await self._count(step.skipped)
+                if kept:
+                    yield kept
+                if len(kept) < len(batch) or (floor is not None and 0 < step.timestamp < floor):
+                    return
+
+    async def _print(self, batch: Sequence[Message], printer: _MessagePrinter) -> None:
+        await printer.add(batch)
+        await self._count(len(batch))
+
+    async def _count(self, read: int) -> None:
+        """Advance the progress bar by `read` messages."""
+        self._done += read
+        if self._progress is not None and self._progress.shown:
+            if not self._total:
+                info = await self._client.stream(self._options.stream)
+                self._total = sum(entry.newest_offset + 1 for entry in info.partitions.values())
+            self._progress.update(self._done, self._total)
+
+
+def _has_stored(start: StartPosition, newest: int) -> bool:
+    """Return whether a partition with this newest offset may have stored messages at or after `start`."""
+    return newest >= 0 and start != "new" and not (isinstance(start, int) and start > newest)
+
+
+@asynccontextmanager
+async def reporting_outages(subscriptions: Sequence[lc.Subscription]) -> AsyncIterator[None]:
+    """Report on standard error when subscriptions lose their server and when they reconnect."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_report_outages, subscriptions)
+        yield
+        nursery.cancel_scope.cancel()
+
+
+async def _report_outages(subscriptions: Sequence[lc.Subscription]) -> None:
+    away = False
+    while True:
+        await trio.sleep(_LIVENESS_POLL_INTERVAL)
+        waiting = [subscription for subscription in subscriptions if not subscription.live]
+        if bool(waiting) != away:
+            away = bool(waiting)
+            note(
+                "the subscription lost its server; reconnecting"
+                if away
+                else "the subscription has reconnected"
+            )
+
+
+class _MessagePrinter:
+    """The writer of matching messages from all partitions. It calls `on_limit` after `--count` messages."""
+
+    def __init__(
+        self,
+        output: CommandOutput,
+        form: Callable[[Message], bytes],
+        wanted: Callable[[Message], bool],
+        count: int | None,
+    ) -> None:
+        self._output = output
+        self.form = form
+        self._wanted = wanted
+        self._left = count
+        self._lock = trio.Lock()
+        self.on_limit: Callable[[], None] = lambda: None
+
+    async def add(self, batch: Sequence[Message]) -> None:
+        async with self._lock:
+            chosen = [message for message in batch if self._wanted(message)]
+            if self._left is not None:
+                chosen = chosen[: self._left]
+                self._left -= len(chosen)
+            if chosen:
+                await self._output.stream(b"".join(map(self.form, chosen)))
+            if self._left == 0:
+                self.on_limit()

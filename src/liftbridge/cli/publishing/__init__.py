@@ -1,1 +1,0 @@
-"""The command `publish`, and its input formats."""

@@ -1,1 +1,0 @@
-"""Commands that read messages: `subscribe`, `get`, `events`, `explain` and `table`."""
