@@ -12,11 +12,11 @@ import trio
 from calls import TIMEOUT
 from partition_faults import Scene
 
+from liftbridge.admin import health as cluster_status
+from liftbridge.admin.streams.contents import partitions_of, problem_of, state_of
 from liftbridge.broker.obs.endpoint import Endpoint
 from liftbridge.broker.obs.metrics import collect
 from liftbridge.broker.obs.stalls import LoopStallMonitor
-from liftbridge.cli.clusters import status as cluster_status
-from liftbridge.cli.streams.contents import partitions_of, problem_of, state_of
 from liftbridge.client import ClusterStatus, Options, PartitionInfo, StreamInfo
 from liftbridge.client._cluster.cluster import Cluster
 from liftbridge.client.values import EventTimestamps

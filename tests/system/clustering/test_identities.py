@@ -93,7 +93,7 @@ def test_logs_of_a_lost_cluster_are_kept_and_restored(tmp_path):
         server.wait_log(f"{directory} has a stream that this cluster does not know")
         assert files(server) == before
         said = restore(server, directory, "again")
-        assert "stream again is made and records orders.new" in said
+        assert "stream again was created and records orders.new" in said
         assert "101 messages" in said
         assert values(server.api(), "again", len(VALUES), 1) == VALUES
         assert until(lambda: values(server.api(), "again", 1)) == [b"value"]

@@ -10,7 +10,7 @@ from calls import create, subscribe
 from operating import Operator
 from servers import Servers, described, until
 
-from liftbridge.cli.consumers.group_members import delete_group
+from liftbridge.admin.groups import delete_group
 from liftbridge.client import connect, sync
 
 

@@ -20,7 +20,7 @@ from mirroring import write_sources
 from ports import free_port
 from s3_server import S3
 
-from liftbridge.cli.main import module_of
+from liftbridge.cli.commands import module_of
 from liftbridge.client import Options, sync
 
 # Seconds after which a call or a wait has failed. Only failing runs wait so long.

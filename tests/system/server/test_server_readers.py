@@ -12,7 +12,7 @@ from operating import Operator
 from queue_calls import Worker
 from secured import Files
 
-from liftbridge.cli.streams.readers import summary_of
+from liftbridge.admin.streams.readers import summary_of
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from fuzz_targets.memory import scratch
 from fuzz_targets.script import Script, written
 from liftbridge._log import BatchBuilder, crc32c
-from liftbridge.cli.logs.dump import Limits, dump
+from liftbridge.cli.logs.dump import DumpOptions, dump
 from liftbridge.log import CorruptBatchError, Log, LogError, LogOptions
 from liftbridge.log.inspect import Batch, Finding, LogInspector
 from liftbridge.log.layout import FormatError
@@ -150,7 +150,9 @@ def judge(directory: Path, *, power_lost: bool, forged: bool) -> None:
             dump(
                 directory,
                 False,
-                Limits(offset=0, count=None, values=True, batches_only=False, index=True, as_json=as_json),
+                DumpOptions(
+                    offset=0, count=None, values=True, batches_only=False, index=True, as_json=as_json
+                ),
             )
     assert len(printed.getvalue()) < 1_000_000, "more is printed than there is"
     inspected = inspect(directory)
