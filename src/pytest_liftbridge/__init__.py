@@ -1,11 +1,8 @@
-"""The pytest plugin of Liftbridge: the fixture `liftbridge`, a real server for tests.
+"""The pytest plugin that provides the fixture `liftbridge`, a real server for tests.
 
-pytest imports this package at each start, in every project that has Liftbridge installed. So it imports
-nothing, and lies outside of the package `liftbridge`: coverage measures only what is imported after its own
-start.
-
-docs/guides/client.md shows the use. `liftbridge.testing` does the work. Tests:
-tests/testing/test_pytest_plugin.py.
+pytest imports this package at every start, in every project that has Liftbridge installed. It therefore
+imports `liftbridge.testing` lazily. It lives outside the package `liftbridge` because coverage measures only
+modules that are imported after coverage has started.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def liftbridge_config() -> Mapping[str, Any]:
-    """Settings of the server, by the keys of its configuration file. Override it in your conftest.py."""
+    """Return extra configuration keys for the test server. Override this fixture in your conftest.py."""
     return {}
 
 
@@ -30,7 +27,7 @@ def liftbridge_config() -> Mapping[str, Any]:
 def liftbridge_server(
     tmp_path_factory: pytest.TempPathFactory, liftbridge_config: Mapping[str, Any]
 ) -> Iterator[Server]:
-    """The server of the session; with pytest-xdist each worker has its own."""
+    """Run one server for the test session, or one per worker under pytest-xdist."""
     from liftbridge.testing import Server
 
     with Server(tmp_path_factory.mktemp("liftbridge"), liftbridge_config) as server:
@@ -47,7 +44,7 @@ def _liftbridge_client(liftbridge_server: Server) -> Iterator[Client]:
 
 @pytest.fixture
 def liftbridge(liftbridge_server: Server, _liftbridge_client: Client) -> Iterator[Liftbridge]:
-    """A Liftbridge server without any streams but those of fixtures with a wider scope."""
+    """Provide a Liftbridge server with no streams except those of fixtures with a wider scope."""
     from liftbridge.testing import fresh
 
     with fresh(liftbridge_server, _liftbridge_client) as ready:

@@ -17,7 +17,7 @@ from client_support import both_backends, in_thread, run
 
 import liftbridge.client as lc
 from liftbridge.client._connections.connection import open_connection
-from liftbridge.client._connections.header_blocks import BlockDecoder
+from liftbridge.client._connections.header_blocks import HeaderBlockDecoder
 from liftbridge.protocol import http2
 
 OK = b"\x88\x0f\x10\x10application/grpc"  # :status 200 and the content type, as literals
@@ -340,7 +340,7 @@ def test_calls_wait_when_the_stream_limit_is_reached(backend):
 
 
 def test_same_header_block_means_other_headers_after_the_table_has_changed():
-    encoder, decoder = hpack.Encoder(), BlockDecoder(1000)
+    encoder, decoder = hpack.Encoder(), HeaderBlockDecoder(1000)
     blocks = []
     for status in "000555":
         blocks.append(encoder.encode({"grpc-status": status}))

@@ -9,6 +9,7 @@ from client_support import both_backends, run, take
 from harness import Server
 
 import liftbridge.client as lc
+from liftbridge.client._connections.routing import Router
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +23,7 @@ async def reading(messages, partitions):
     """Wait until a member reads so many partitions, and has stored where the group begins there."""
     while sum(map(len, messages.assignments.values())) < partitions:
         await anyio.sleep(0.01)
-    while any(place.position.stored == -1 for place in messages._places.values()):
+    while any(place.position.stored == -1 for place in messages._owned.values()):
         await anyio.sleep(0.01)
 
 
@@ -49,7 +50,7 @@ def test_group_of_an_empty_stream_gets_what_nobody_has_handled(shared, backend):
 def test_requests_for_metadata_do_not_grow_with_the_partitions(shared, backend, monkeypatch):
     """Each answer describes all partitions, so one request for each would take minutes."""
     stream, requests = fresh("wide"), []
-    ask = lc.routing.Router.metadata
+    ask = Router.metadata
 
     async def counted(router, *args, **options):
         requests.append(args)
@@ -60,7 +61,7 @@ def test_requests_for_metadata_do_not_grow_with_the_partitions(shared, backend, 
             await client.create_stream(stream, partitions=100)
             async with client.publisher(stream, partitioner=lc.RoundRobin()) as publisher:
                 await publisher.send_batch([b"x"] * 100)
-            monkeypatch.setattr(lc.routing.Router, "metadata", counted)
+            monkeypatch.setattr(Router, "metadata", counted)
             async with client.consumer(fresh("group"), streams=[stream], start="earliest") as messages:
                 assert {message.partition for message in await take(messages, 100)} == set(range(100))
             assert len(requests) < 50

@@ -11,7 +11,7 @@ from client_support import both_backends, run
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.client._util.background import Background, Job
+from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask
 
 
 @pytest.fixture(scope="module")
@@ -79,9 +79,9 @@ def test_exception_of_a_background_task_is_raised_at_block_exit(backend):
         raise KeyError("mine")
 
     async def scenario():
-        async with Background() as tasks:
+        async with BackgroundTaskGroup() as tasks:
             with pytest.raises(KeyError, match="mine"):
-                async with Job(tasks, fail):
+                async with ScopedTask(tasks, fail):
                     await anyio.wait_all_tasks_blocked()
         with pytest.raises(lc.ClientClosedError):
             tasks.start_soon(fail)

@@ -29,7 +29,7 @@ def test_servers_load_only_the_connection():
     "code",
     [
         "from liftbridge.client import *; connect, Client, NotFoundError",
-        "import liftbridge.client as lc; lc.cluster.Cluster, lc.errors.NotFoundError",
+        "import liftbridge.client as lc; lc.values.Ack, lc.errors.NotFoundError",
         "import liftbridge.client as lc; assert {'connect', 'NotFoundError', 'errors'} <= set(dir(lc))",
     ],
 )

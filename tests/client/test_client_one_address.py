@@ -92,7 +92,7 @@ async def use_everything(client, name):
 @pytest.mark.parametrize("fault", ["refuses", "drops packets"])
 def test_client_works_when_advertised_addresses_are_unreachable(cluster, backend, fault, monkeypatch):
     name = cluster.stream("s1")
-    monkeypatch.setattr(relays, "_PATIENCE", 0.2)
+    monkeypatch.setattr(relays, "_DIRECT_CONNECT_TIMEOUT", 0.2)
     for server in ("s1", "s2"):
         way = cluster.ways[server]
         way.cut(refuse=True) if fault == "refuses" else way.forget(ignore=True)

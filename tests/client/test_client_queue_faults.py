@@ -8,9 +8,9 @@ import pytest
 from harness import Server, freeze
 from queue_support import GROUP, counted, filled
 from relay import Relay
+from renewed_tokens import RULES, issue, revoke, write
 from secured import MODEL, Files
 from servers import Servers, until
-from test_client_renewal import RULES, issue, revoke, write
 
 import liftbridge.client as lc
 from liftbridge.client import sync

@@ -17,7 +17,7 @@ from servers import until
 
 import liftbridge.client as lc
 from liftbridge.client import sync
-from liftbridge.client._queues import outcomes, working
+from liftbridge.client._queues import outcomes, supervisor
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -193,7 +193,7 @@ def test_timeout_interrupts_a_synchronous_handler(plain, concurrency, caplog):
 
 
 def test_blocked_threads_are_replaced_up_to_a_limit(plain, short_cleanup, monkeypatch):
-    monkeypatch.setattr(working, "_MAX_STUCK", 1)
+    monkeypatch.setattr(supervisor, "_MAX_STUCK", 1)
     name, unblocked, threads = filled(plain, 20), threading.Event(), []
 
     def handler(job):

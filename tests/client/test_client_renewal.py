@@ -1,6 +1,5 @@
 """Tokens, certificates and keys that change while a client runs."""
 
-import os
 import ssl
 
 import anyio
@@ -9,22 +8,11 @@ import trustme
 from calls import fresh, until
 from client_support import both_backends, in_thread, run, take
 from harness import Server
+from renewed_tokens import RULES, issue, revoke, write
 from secured import MODEL, Files, locked_pair
 
 import liftbridge.client as lc
 from liftbridge.client import sync
-from liftbridge.protocol import token_file as tokens
-
-ACTIONS = (
-    "FetchMetadata",
-    "FetchPartitionMetadata",
-    "CreateStream",
-    "RecordSubject",
-    "Publish",
-    "PublishToSubject",
-    "Subscribe",
-)
-RULES = [f"p, joe, *, {action}" for action in ACTIONS]
 
 
 @pytest.fixture(scope="module", name="files")
@@ -42,28 +30,6 @@ def _server(files):
     config["tls.client.auth.enabled"] = False
     with Server(files.directory / "server", config) as running:
         yield running
-
-
-def issue(files, server, name="joe"):
-    """A token that the server knows."""
-    before = server.log.count("tokens are in force")
-    token = files.add_token(name)
-    until(lambda: server.log.count("tokens are in force") > before)
-    return token
-
-
-def revoke(files, server, *, keep):
-    """Remove all tokens but one."""
-    before = server.log.count("tokens are in force")
-    digest = tokens.digest_of(keep)
-    tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.digest == digest))
-    until(lambda: server.log.count("tokens are in force") > before)
-
-
-def write(path, text):
-    new = path.with_suffix(".new")
-    new.write_text(text)
-    os.replace(new, path)
 
 
 @both_backends

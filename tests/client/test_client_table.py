@@ -22,7 +22,7 @@ from table_support import offsets, orders, polars, publish, read, rows, subscrib
 import liftbridge.client as lc
 from liftbridge import tables
 from liftbridge.client import sync
-from liftbridge.client._tables.server import AT_ONCE
+from liftbridge.client._tables.server import MAX_CONCURRENT_PARTITIONS
 
 COLUMNS = ["partition", "offset", "timestamp", "subject", "key", "value", "headers"]
 
@@ -139,7 +139,7 @@ def test_filters_and_partitions(client):
 
 
 def test_more_partitions_than_are_read_at_once(client):
-    count = AT_ONCE + 3
+    count = MAX_CONCURRENT_PARTITIONS + 3
     client.create_stream(name := fresh(), partitions=count + 1)  # the last one stays empty
     publish(client, name, orders(2 * count, count))
     assert sorted(read(client.table(name))["partition"].to_pylist()) == sorted([*range(count)] * 2)
@@ -322,7 +322,7 @@ import sys
 from liftbridge.client.sync import connect
 client = connect({server.address!r})
 loaded = [name for name in sys.modules if "liftbridge" in name and "table" in name]
-assert loaded == ["liftbridge.client._tables.call"]
+assert loaded == ["liftbridge.client._tables.methods"]
 sys.modules["pyarrow"] = None
 import duckdb, polars
 sales = client.table({shop!r}, value="json")

@@ -2,13 +2,13 @@
 
 import pytest
 
-from liftbridge.client._queues.credit import Credit
-from liftbridge.client._queues.holdings import Holdings, Result
+from liftbridge.client._queues.credit import CreditAllocator
+from liftbridge.client._queues.holdings import JobResult, PartitionHoldings
 from liftbridge.proto import queue_pb2 as pb
 
 
 def opened(partition=0):
-    holdings = Holdings("s", partition)
+    holdings = PartitionHoldings("s", partition)
     holdings.reserve_seconds = 3.0
     holdings.take(pb.WorkResponse(received=holdings.request(0.0).sequence), 0.0)
     return holdings
@@ -19,7 +19,7 @@ def deliver(holdings, *offsets, now=0.0, **fields):
 
 
 def credit_of(partitions, duration):
-    credit = Credit(1000)
+    credit = CreditAllocator(1000)
     credit.partitions.extend(opened(number) for number in range(partitions))
     credit.note_duration(duration)
     return credit, list(credit.partitions)
@@ -37,13 +37,13 @@ def test_new_call_tells_all_unconfirmed_results_again():
     holdings = opened()
     deliver(holdings, *range(6))
     jobs = [holdings.start(0) for _ in range(5)]
-    holdings.finish(jobs[0], Result.DONE)
+    holdings.finish(jobs[0], JobResult.DONE)
     deliver(holdings, confirmed=holdings.request(0.0).sequence)
-    holdings.finish(jobs[1], Result.DONE)
-    holdings.finish(jobs[2], Result.RETRY, "why", 5)
+    holdings.finish(jobs[1], JobResult.DONE)
+    holdings.finish(jobs[2], JobResult.RETRY, "why", 5)
     holdings.request(0.0)
     holdings.disconnect()
-    holdings.finish(jobs[3], Result.RELEASE)
+    holdings.finish(jobs[3], JobResult.RELEASE)
     assert [each.offset for each in holdings.working()] == [1, 2, 3, 4]
     retry = pb.Failure(offset=2, reason="why", after_ms=5)
     assert holdings.request(0.0) == pb.WorkRequest(sequence=1, done=[1], retry=[retry], release=[3], credit=1)
@@ -54,7 +54,7 @@ def test_new_call_tells_all_unconfirmed_results_again():
 def test_result_is_unhurried_unless_somebody_waits(awaiting):
     holdings = opened()
     deliver(holdings, 7)
-    holdings.finish(holdings.start(0), Result.DONE)
+    holdings.finish(holdings.start(0), JobResult.DONE)
     holdings.awaiting = awaiting
     assert holdings.request(0.0).unhurried == (not awaiting)
 
@@ -65,7 +65,7 @@ def test_result_of_a_lost_job_is_not_taken_for_its_next_delivery():
     first = holdings.start(0)
     assert deliver(holdings, 7, lost=[7, 8], deliveries=[2]) == [first]
     second = holdings.start(0)
-    holdings.finish(first, Result.DONE)
+    holdings.finish(first, JobResult.DONE)
     assert holdings.request(0.0) == pb.WorkRequest(sequence=2, start=[7], credit=1)
     assert (first.lost, second.lost, second.number, second.suspect) == (True, False, 2, True)
 
@@ -74,7 +74,7 @@ def test_many_failures_with_long_reasons_take_several_requests():
     holdings = opened()
     deliver(holdings, *range(1000))
     for _ in range(1000):
-        holdings.finish(holdings.start(0), Result.REJECT, "\udcff" + "é" * 5000)
+        holdings.finish(holdings.start(0), JobResult.REJECT, "\udcff" + "é" * 5000)
     requests = []
     while holdings.dirty:
         requests.append(holdings.request(0.0))
@@ -105,7 +105,7 @@ def test_partitions_take_turns_with_slow_jobs():
         credit.share(1, 0.0)
         (one,) = (each for each in partitions if each.offer)
         deliver(one, offset)
-        one.finish(one.start(0), Result.DONE)
+        one.finish(one.start(0), JobResult.DONE)
         asked.append(one.partition)
     assert asked == [0, 1, 2, 0, 1, 2]
 

@@ -150,7 +150,7 @@ def test_errors_are_those_of_the_async_client(client):
         pass
     with pytest.raises(TypeError):
         client.publish()
-    with pytest.raises(sync.ClientClosedError, match="inside of its `with` block"):
+    with pytest.raises(sync.ClientClosedError, match="inside its `with` block"):
         next(client.subscribe("any"))
 
 

@@ -182,7 +182,7 @@ def test_failed_server_start_is_reported_with_its_reason(tmp_path):
             return {"no.such.key": 1}
     """
     said = run_pytest(tmp_path, "def test_settings(liftbridge): pass", conftest=conftest)
-    assert "does not start; it said:" in said and "no.such.key" in said, said
+    assert "does not start; its output:" in said and "no.such.key" in said, said
 
 
 def test_plugin_imports_nothing_until_it_is_used():

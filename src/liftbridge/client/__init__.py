@@ -1,4 +1,4 @@
-"""A typed client for Liftbridge servers, on Trio and asyncio.
+"""A typed client for Liftbridge servers, for Trio and asyncio.
 
     import liftbridge.client
 
@@ -9,10 +9,23 @@
             async for message in messages:
                 print(message.offset, message.value)
 
-docs/guides/client.md shows the rest. The path of a call: `client` has the public methods, `routing` finds the
-server and repeats calls that may be repeated, `pool` keeps connections, and a `connection` carries the calls.
-`publishing`, `subscription` and `groups` have the objects that live longer than one call. `cluster` is for
-operators. `names` has everything that this package offers.
+Import all names from this package. `liftbridge.client.sync` offers the same API without `await`, and
+`liftbridge.client.taskiq` is a broker for taskiq. `errors`, `options` and `values` define the exceptions, the
+settings and the data types. The other modules are private:
+
+- `_client`: `Client` and `connect`. `_names` and `_shared_names` list the exported names.
+- `_publish`: single publishes, the pipelined `Publisher`, and sequence numbers for safe retries.
+- `_subscribe`: subscriptions to one partition or to a whole stream, and `Client.latest`.
+- `_groups`: the consumer group member.
+- `_queues`: the work queue worker.
+- `_tables`: streams as Arrow tables.
+- `_cluster`: the operator API, `client.cluster`.
+- `_streams`: helpers for creating and editing streams.
+- `_sync`: the synchronous wrappers and their event loop thread.
+- `_tracing`: OpenTelemetry spans.
+- `_connections`: the path of every call. `routing` chooses a server and retries, `pool` keeps the
+  connections, `connection` speaks gRPC over HTTP/2, and `transport` owns the socket.
+- `_util`: background tasks, wakeups and argument checks.
 """
 
 from __future__ import annotations
@@ -27,11 +40,11 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> Any:
-        """Import everything when it is first used. Servers need only `connection`, and start faster."""
+        """Import the API on first use. A server needs only `_connections`, so it starts faster."""
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         names = import_module("liftbridge.client._names")
-        # The import also defines the modules of this package.
+        # The import also binds the submodules of this package in `globals()`.
         found = globals()[name] if name in globals() else getattr(names, name)
         globals()[name] = found
         return found

@@ -1,7 +1,7 @@
-"""The client: one object for all features of a Liftbridge server, on Trio or asyncio.
+"""`Client`, the entry point to all features of a Liftbridge cluster, and `connect`, which creates one.
 
-Start with `connect`. It owns the tasks of all connections, so nothing continues to run after its block. One
-task may enter such a block and another one leave it.
+The `connect` block owns the tasks of all connections, so nothing keeps running after it. The block may be
+entered by one task and exited by another.
 """
 
 from __future__ import annotations
@@ -22,32 +22,31 @@ from liftbridge.client._connections.connection import NO_METADATA
 from liftbridge.client._connections.credentials import Credentials, Token
 from liftbridge.client._connections.routing import CURSORS, Router, open_router
 from liftbridge.client._groups.consumer import Consumer
-from liftbridge.client._publish.call import choose_partition, publish_one, refusal_of
-from liftbridge.client._publish.key_warnings import KeyWarnings
-from liftbridge.client._publish.numbering import Producers
+from liftbridge.client._publish.key_warnings import UnpartitionedKeyWarner
 from liftbridge.client._publish.partitioners import Partitioner
+from liftbridge.client._publish.producers import ProducerPool
 from liftbridge.client._publish.publisher import Publisher
+from liftbridge.client._publish.single import choose_partition, publish_one, refusal_of
 from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import QueueMethods
-from liftbridge.client._streams.existing_stream import compare
+from liftbridge.client._streams.existing_stream import check_existing_stream
 from liftbridge.client._streams.stream_subjects import (
     log_warnings,
     put_subjects,
     several_subjects,
     subjects_of,
 )
+from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
 from liftbridge.client._subscribe.filters import Filter
-from liftbridge.client._subscribe.latest import Search
-from liftbridge.client._subscribe.partition_watch import FirstPartition, PartitionWatch
-from liftbridge.client._subscribe.subscription import OnGap, Subscription, Wanted, leader_info
-from liftbridge.client._subscribe.whole_stream import WholeStream
-from liftbridge.client._tables.call import TableCall
+from liftbridge.client._subscribe.latest import LatestMessageSearch
+from liftbridge.client._subscribe.partition_watch import DefaultPartitionSubscription, PartitionWatcher
+from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, leader_info
+from liftbridge.client._tables.methods import TableMethods
 from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
-from liftbridge.client._util.background import Job
+from liftbridge.client._util.background import ScopedTask
 from liftbridge.client.errors import (
     CursorsDisabledError,
-    LiftbridgeError,
     NotFoundError,
     StreamDeletedError,
     StreamExistsError,
@@ -72,30 +71,38 @@ from liftbridge.protocol.stream_settings import SETTINGS
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-    from liftbridge.client._publish.arguments import ToStream, ToSubject, WithAck
+    from liftbridge.client._publish.arguments import (
+        PolicyWithAck,
+        PublishArguments,
+        PublishToSubjectArguments,
+    )
 
-# Metadata of `SetCursor`: the creationTimestamp of the stream that the position is in.
-CREATED = "liftbridge-stream-created"
+# gRPC metadata of `SetCursor`: the creation timestamp of the stream that the offset belongs to.
+_STREAM_CREATED_HEADER = "liftbridge-stream-created"
 
 
-class Client(TableCall, QueueMethods):
-    """A client; made by `connect`. Every method may be used by many tasks at a time.
+class Client(TableMethods, QueueMethods):
+    """A client of a Liftbridge cluster, created by `connect`. Many tasks may use it concurrently.
 
-    Every call ends by its `timeout` in seconds, `Options.timeout` if there is none. All raise
-    `UnavailableError` when no server could be reached in that time, `DeadlineExceededError` when one did not
-    answer, `PermissionDeniedError`, `UnsupportedError` when the server does not have the call, and other
-    `RpcError`s as the server says.
+    Methods take a `timeout` in seconds, which defaults to `Options.timeout`. Besides the errors that it
+    lists, every method may raise:
+
+    - `UnavailableError` if no server could be reached within the timeout.
+    - `DeadlineExceededError` if a server was reached but did not respond in time.
+    - `PermissionDeniedError` if the authorization policy does not allow the call.
+    - `UnsupportedError` if the server does not implement the call.
+    - Another `RpcError` with the status that the server returned.
     """
 
     def __init__(self, router: Router, options: Options) -> None:
         self._router = router
         self._options = options
-        self._producers = Producers()
-        self._key_warnings = KeyWarnings(router, options)
+        self._producers = ProducerPool()
+        self._key_warnings = UnpartitionedKeyWarner(router, options)
         self.cluster = Cluster(router, options)
-        """The calls for those who operate a cluster."""
-        self.partition_watch = PartitionWatch(router, options)
-        """Reports partitions that are added to a stream, for those who read all of them."""
+        """The operator API."""
+        self.partition_watch = PartitionWatcher(router, options)
+        """Detects partitions that are added to a stream while the client reads it."""
 
     # -- streams ---------------------------------------------------------------------------------------
 
@@ -130,31 +137,31 @@ class Client(TableCall, QueueMethods):
         exist_ok: bool = False,
         timeout: float | None = None,
     ) -> bool:
-        """Create a stream and wait until its partitions are led.
+        """Create a stream and wait until its partitions have leaders.
+
+        The arguments that are not listed below override the server's settings for this stream, unless they
+        are None. docs/reference/configuration.md explains them. Sizes are in bytes.
 
         Args:
-            name: unique in the cluster.
-            subject: the NATS subject to record, wildcards allowed, or a list of them; the name if it is None.
-                Messages that are published to the stream by its name get the first one.
-            partitions: partition 0 records each subject, partition n `<subject>.<n>`.
-            replication_factor: copies; -1 for one on every server.
-            group: load-balance group, a NATS queue group.
-            exist_ok: a stream of that name may exist. It stays as it is, and a warning is logged if it has
-                other partitions, fewer replicas or other settings than asked for.
-
-        The other arguments override the server's settings for this stream, None leaves them;
-        docs/reference/configuration.md tells what they mean. Sizes are bytes, and times are `timedelta`s.
+            name: The name of the stream, which must be unique in the cluster.
+            subject: The NATS subject to record, or a list of subjects. Wildcards are allowed. Defaults to
+                `name`. Messages that are published to the stream by name get the first subject.
+            partitions: The number of partitions. Partition 0 records each subject, and partition
+                n records `<subject>.<n>`.
+            replication_factor: The number of replicas of each partition, or -1 for one on every server.
+            group: A NATS queue group. Streams in the same group share the messages of a subject.
+            exist_ok: Accept an existing stream of that name and leave it unchanged. A warning is logged if it
+                has another number of partitions, fewer replicas or other settings than requested.
 
         Returns:
-            Whether it was created; False if it existed.
+            True if the stream was created, False if it already existed.
 
         Raises:
-            StreamExistsError: a stream of that name exists; with `exist_ok`, one that lacks a
-                subject. If an earlier attempt of this call was cut off, the text says so: that one may have
-                created it.
-            ValueError: a time is a bare number that is implausibly short as milliseconds.
-            InvalidArgumentError: the server refuses name, subject or a setting.
-            UnsupportedError: there are several subjects, and the server knows only streams with one.
+            StreamExistsError: The stream exists; with `exist_ok`, only if it lacks one of the subjects. The
+                message says if an interrupted earlier attempt of this call may have created it.
+            ValueError: A duration is a bare number that is implausibly short as milliseconds.
+            InvalidArgumentError: The server rejects the name, a subject or a setting.
+            UnsupportedError: Several subjects were given, and the server supports only one per stream.
         """
         arguments = locals()
         subjects = subjects_of(name if subject is None else subject)
@@ -185,7 +192,7 @@ class Client(TableCall, QueueMethods):
             return True
         finally:
             self._router.forget(name)
-        await compare(
+        await check_existing_stream(
             await self._router.stream(name, timeout),
             self.cluster,
             subjects=subjects,
@@ -200,7 +207,8 @@ class Client(TableCall, QueueMethods):
         """Delete a stream and its messages.
 
         Raises:
-            NotFoundError: there is no such stream. After an attempt that was cut off that counts as success.
+            NotFoundError: The stream does not exist. This is not raised if an interrupted earlier attempt of
+                this call may have deleted it.
         """
         try:
             await self._call("DeleteStream", api_pb2.DeleteStreamRequest(name=name), timeout)
@@ -218,14 +226,14 @@ class Client(TableCall, QueueMethods):
         resume_all: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Pause partitions of a stream: they record nothing until a publish or a subscription resumes them.
+        """Pause partitions, which then record nothing until a publish or a subscription resumes them.
 
         Args:
-            partitions: which ones, none for all.
-            resume_all: a publish to one resumes all that are paused.
+            partitions: The partitions to pause. Defaults to all.
+            resume_all: Whether a publish to one paused partition resumes all of them.
 
         Raises:
-            NotFoundError: there is no such stream or partition; nothing was paused.
+            NotFoundError: The stream or a partition does not exist. Nothing was paused.
         """
         request = api_pb2.PauseStreamRequest(name=name, partitions=partitions, resumeAll=resume_all)
         await self._call("PauseStream", request, timeout)
@@ -242,11 +250,11 @@ class Client(TableCall, QueueMethods):
         """Make partitions of a stream read-only, or writable again.
 
         Args:
-            partitions: which ones, none for all.
-            readonly: the new state.
+            partitions: The partitions to change. Defaults to all.
+            readonly: False makes them writable.
 
         Raises:
-            NotFoundError: there is no such stream or partition; nothing was changed.
+            NotFoundError: The stream or a partition does not exist. Nothing was changed.
         """
         request = api_pb2.SetStreamReadonlyRequest(name=name, partitions=partitions, readonly=readonly)
         await self._call("SetStreamReadonly", request, timeout)
@@ -257,22 +265,22 @@ class Client(TableCall, QueueMethods):
     async def metadata(
         self, streams: Sequence[str] = (), groups: Sequence[str] = (), *, timeout: float | None = None
     ) -> Metadata:
-        """Ask a server what it knows of the cluster.
+        """Fetch the servers, streams and consumer groups of the cluster.
 
         Args:
-            streams: names, none for all streams.
-            groups: ids of consumer groups.
+            streams: The names of the streams to describe. Defaults to all.
+            groups: The ids of the consumer groups to describe.
 
         Returns:
-            Servers, streams and groups. What does not exist is missing.
+            The metadata. Requested streams and groups that do not exist are omitted.
         """
         return await self._router.metadata(streams, groups, timeout)
 
     async def stream(self, name: str, *, timeout: float | None = None) -> StreamInfo:
-        """Ask for one stream.
+        """Fetch the metadata of one stream.
 
         Raises:
-            NotFoundError: there is no such stream.
+            NotFoundError: The stream does not exist.
         """
         self._router.forget(name)
         return await self._router.stream(name, timeout)
@@ -280,11 +288,11 @@ class Client(TableCall, QueueMethods):
     async def partition(
         self, stream: str, partition: int = 0, *, timeout: float | None = None
     ) -> PartitionInfo:
-        """Ask the leader of a partition, who knows its positions exactly.
+        """Fetch the metadata of a partition from its leader, which knows the exact offsets.
 
         Raises:
-            NotFoundError: there is no such partition.
-            RpcError: FAILED_PRECONDITION, nobody leads it: it is paused.
+            NotFoundError: The partition does not exist.
+            RpcError: With FAILED_PRECONDITION, if the partition is paused and so has no leader.
         """
         return await leader_info(self._router, stream, partition, timeout or self._options.timeout)
 
@@ -292,12 +300,12 @@ class Client(TableCall, QueueMethods):
 
     @overload
     async def publish(
-        self, stream: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToStream]
+        self, stream: str, value: bytes, *, ack_policy: PolicyWithAck = ..., **more: Unpack[PublishArguments]
     ) -> Ack: ...
 
     @overload
     async def publish(
-        self, stream: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToStream]
+        self, stream: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[PublishArguments]
     ) -> Ack | None: ...
 
     @with_send_span("stream")
@@ -320,33 +328,36 @@ class Client(TableCall, QueueMethods):
         """Publish a message and wait for its ack.
 
         Args:
-            key: the key, for partitioners and compaction.
-            headers: names and values that subscribers get.
-            partition: where it goes; None for what the partitioner says. Without one it is 0, and a warning
-                is logged once if the message has a key and the stream has more partitions.
-            partitioner: `by_key`, a `RoundRobin()`, or a function of your own.
-            ack_policy: when it is acknowledged.
-            expected_offset: the offset it must get, on streams with optimistic concurrency control; -1 for
-                any.
-            correlation_id: comes back with the ack.
-            timeout: for the ack, in seconds. If None, the message is sent again when no ack came within
-                `Options.ack_timeout`, for up to `Options.retry_timeout` in all. It is stored once.
-            at_least_once: servers of earlier versions may store a message twice if it is sent again. Do so
-                when no ack came, for up to `Options.retry_timeout` in all.
-            deliver_at: the workers of queues get it at this time, or after this `timedelta`. Subscribers get
-                it at once.
+            key: The message key, which partitioners and compaction use.
+            headers: Headers to deliver to subscribers with the message.
+            partition: The target partition. Defaults to the choice of `partitioner`, or else to
+                0. In the latter case, a warning is logged once if the message has a key and the
+                stream has several partitions.
+            partitioner: `by_key`, a `RoundRobin()`, or your own `Partitioner`.
+            ack_policy: When the server acknowledges the message.
+            expected_offset: The offset that the message must get in a stream with optimistic concurrency
+                control, or -1 for any.
+            correlation_id: An id that is returned in the ack.
+            timeout: Seconds to wait for the ack. By default, the message is resent whenever no ack
+                arrives within `Options.ack_timeout`, for up to `Options.retry_timeout` in total. It is
+                stored only once.
+            at_least_once: Resend an unacknowledged message even to older servers, which may then store it
+                twice. Retries last for up to `Options.retry_timeout`.
+            deliver_at: The time, or the delay, after which work queues deliver the message to a worker.
+                Subscribers receive it immediately.
 
         Returns:
-            The ack; None with `AckPolicy.NONE`.
+            The ack, or None with `AckPolicy.NONE`.
 
         Raises:
-            UnknownOutcomeError: it was sent and its ack was lost; `AckTimeoutError`: no ack came in time.
-            UnavailableError: it could not be sent.
-            NotFoundError: there is no such stream or partition.
-            PartitionReadonlyError: the partition is read-only.
-            IncorrectOffsetError: it would have got another offset than expected.
-            MessageTooLargeError: the server refuses it for its size.
-            PublishError: it was not stored for another reason.
+            UnknownOutcomeError: The message was sent, but its ack was lost.
+            AckTimeoutError: The message was sent, but no ack arrived in time.
+            UnavailableError: The message could not be sent.
+            NotFoundError: The stream or partition does not exist.
+            PartitionReadonlyError: The partition is read-only.
+            IncorrectOffsetError: The partition's next offset is not `expected_offset`.
+            MessageTooLargeError: The message exceeds a size limit of the server.
+            PublishError: The message was not stored for another reason.
         """
         ack_policy = ack_policy_of(ack_policy)
         if deliver_at is not None:
@@ -372,14 +383,14 @@ class Client(TableCall, QueueMethods):
         if ack_policy is not AckPolicy.NONE and await self._router.takes_numbers():
             producer = self._producers.take(stream, chosen, self._router.tasks.now())
         attempt_timeout = timeout or options.ack_timeout
-        repeats = at_least_once or (producer is not None and timeout is None)
+        may_retry = at_least_once or (producer is not None and timeout is None)
         ack = await publish_one(
             self._router,
             request.SerializeToString(),
             ack_policy,
             chosen,
             timeout=attempt_timeout,
-            retry_timeout=max(options.retry_timeout, attempt_timeout) if repeats else attempt_timeout,
+            retry_timeout=max(options.retry_timeout, attempt_timeout) if may_retry else attempt_timeout,
             pause=options.retry_pause,
             at_least_once=at_least_once,
             fields=None if producer is None else producer.next_fields(),
@@ -391,12 +402,17 @@ class Client(TableCall, QueueMethods):
 
     @overload
     async def publish_to_subject(
-        self, subject: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToSubject]
+        self,
+        subject: str,
+        value: bytes,
+        *,
+        ack_policy: PolicyWithAck = ...,
+        **more: Unpack[PublishToSubjectArguments],
     ) -> Ack: ...
 
     @overload
     async def publish_to_subject(
-        self, subject: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToSubject]
+        self, subject: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[PublishToSubjectArguments]
     ) -> Ack | None: ...
 
     @with_send_span("subject")
@@ -411,14 +427,16 @@ class Client(TableCall, QueueMethods):
         correlation_id: str = "",
         timeout: float | None = None,
     ) -> Ack | None:
-        """Publish a message on a NATS subject, for whatever streams record it, and wait for the first ack.
+        """Publish a message on a NATS subject, and wait for the first ack of a stream that records it.
+
+        The keyword arguments are those of `publish`. The message is sent only once.
 
         Returns:
-            The ack, whose `partition` is -1, as the server does not tell it; None with `AckPolicy.NONE`.
+            The ack, or None with `AckPolicy.NONE`. Its `partition` is -1, as the server does not report it.
 
         Raises:
-            DeadlineExceededError: no ack came in time; perhaps no stream records the subject.
-            RpcError: as the server says; the message is not stored if it says so in an ack.
+            DeadlineExceededError: No ack arrived in time, possibly because no stream records the subject.
+            RpcError: The server returned an error. After a negative ack, the message is not stored.
         """
         ack_policy = ack_policy_of(ack_policy)
         try:
@@ -432,7 +450,7 @@ class Client(TableCall, QueueMethods):
             )
         except TypeError as error:
             raise wrong_type(error, value, key, headers) from None
-        # One attempt: after a fault nobody knows whether it was stored.
+        # No retries: after a failure, it is unknown whether the message was stored.
         connection = await self._router.any_connection()
         raw = await connection.unary(
             "PublishToSubject", request.SerializeToString(), timeout or self._options.ack_timeout
@@ -456,20 +474,18 @@ class Client(TableCall, QueueMethods):
         ack_timeout: float | None = None,
         at_least_once: bool = False,
     ) -> AsyncIterator[Publisher]:
-        """Publish many messages without waiting for each ack: `async with client.publisher("s") as
-        publisher`.
+        """Open a pipelined publisher: `async with client.publisher("s") as publisher`.
 
-        Leaving the block waits until everything is settled, and raises the first error nobody has awaited;
-        leaving it with an exception gives up what is not settled.
+        Leaving the block waits until every message is acknowledged or has failed, and raises the first error
+        of a future that was not awaited. Leaving it with an exception abandons the outstanding messages.
 
         Args:
-            ack_policy: for all messages.
-            partitioner: for messages that name no partition, as in `publish`.
-            max_in_flight: messages without an ack at a time; `send` waits for room.
-            max_bytes: the same in bytes.
-            ack_timeout: in seconds, `Options.ack_timeout` if None.
-            at_least_once: send messages again whose acks were lost, also if servers of earlier versions may
-                store them twice.
+            ack_policy: When the server acknowledges each message.
+            partitioner: Chooses the partition of messages that do not specify one, as in `publish`.
+            max_in_flight: The maximum number of unacknowledged messages. At the limit, `send` waits.
+            max_bytes: The maximum total size of unacknowledged messages.
+            ack_timeout: Seconds to wait for each ack. Defaults to `Options.ack_timeout`.
+            at_least_once: Resend unacknowledged messages even to older servers, which may store them twice.
         """
         ack_policy = ack_policy_of(ack_policy)
         spans = spans_of(self._options)
@@ -487,7 +503,7 @@ class Client(TableCall, QueueMethods):
             at_least_once=at_least_once,
             numbered=ack_policy is not AckPolicy.NONE and await self._router.takes_numbers(),
         )
-        async with Job(self._router.tasks, publisher.run):
+        async with ScopedTask(self._router.tasks, publisher.run):
             try:
                 yield publisher
                 await publisher.flush()
@@ -513,39 +529,38 @@ class Client(TableCall, QueueMethods):
         on_gap: OnGap | None = None,
         keep_paused: bool = False,
     ) -> Subscription:
-        """Read a stream: `async with client.subscribe("s", all_partitions=True) as messages: async for ...`.
+        """Read a stream: `async with client.subscribe("s", all_partitions=True) as messages`.
 
-        After a fault it goes on where it was, without gap and without repeat, for up to
-        `Options.retry_timeout`.
+        After a failure, the subscription reconnects for up to `Options.retry_timeout` and resumes without
+        gaps or duplicates.
 
         Args:
-            partition: its number. Without it, partition 0 is read, and a warning is logged if there are more.
-            all_partitions: read all partitions, also those that are added later. Messages come in the order
-                of their offsets within a partition; between partitions there is no order.
-            start: where to begin, in each partition.
-            stop: where to end, inclusive.
-            reverse: from start towards older messages; ends at the oldest.
-            resume: resume the partition if it is paused, now or while it is read.
-            read_replica: any in-sync replica may answer, and may lag behind.
-            subjects: only messages with one of these subjects, which may have the wildcards of NATS.
-            keys: only messages with one of these keys.
-            headers: only messages with all of these headers. The value None stands for any.
-            on_gap: is called with a `Gap` when retention has removed messages before they were read. A
-                warning is logged as well, and `Subscription.missing` counts them.
-            keep_paused: with `resume`, read a paused partition up to its end, like a read-only one, and leave
-                it paused. Servers before version 0.4 resume it.
+            partition: The partition to read. Defaults to 0, with a warning if the stream has more.
+            all_partitions: Read all partitions, including those that are added later. Messages are ordered
+                within each partition, but not across partitions.
+            start: Where to start in each partition.
+            stop: Where to stop, inclusive.
+            reverse: Read from `start` towards older messages, and end at the oldest one.
+            resume: Resume the partition if it is paused, now or during the subscription.
+            read_replica: Read from any in-sync replica, which may lag behind the leader.
+            subjects: Deliver only messages with one of these subjects. NATS wildcards are allowed.
+            keys: Deliver only messages with one of these keys.
+            headers: Deliver only messages with all of these headers. None matches any value.
+            on_gap: Called with a `Gap` when retention has removed messages before they were read. A warning
+                is also logged, and `Subscription.missing` counts the messages.
+            keep_paused: With `resume`, read a paused partition to its end, like a read-only one, and leave it
+                paused. Servers before version 0.4 resume it anyway.
 
         Returns:
-            The subscription; entering it raises what `Subscription` tells, and `NotFoundError`.
+            The subscription. Entering it may raise `NotFoundError` and the errors of `Subscription`.
 
         Raises:
-            ValueError: a position or a filter makes no sense, or both a partition and all partitions are
-                asked for.
+            ValueError: A position or filter is invalid, or both `partition` and `all_partitions` are given.
         """
         if all_partitions and partition is not None:
             raise ValueError("give either a partition or all_partitions=True")
         only = Filter.of(subjects, keys, headers)
-        wanted = Wanted(
+        wanted = SubscriptionSpec(
             stream,
             partition or 0,
             start,
@@ -558,9 +573,13 @@ class Client(TableCall, QueueMethods):
         )
         found: Subscription
         if all_partitions:
-            found = WholeStream(self._router, wanted, self._options, on_gap, self.partition_watch)
+            found = AllPartitionsSubscription(
+                self._router, wanted, self._options, on_gap, self.partition_watch
+            )
         elif partition is None:
-            found = FirstPartition(self._router, wanted, self._options, on_gap, self.partition_watch)
+            found = DefaultPartitionSubscription(
+                self._router, wanted, self._options, on_gap, self.partition_watch
+            )
         else:
             found = Subscription(self._router, wanted, self._options, on_gap)
         found._spans = reading_of(self._options)
@@ -577,26 +596,28 @@ class Client(TableCall, QueueMethods):
         resume: bool = False,
         timeout: float | None = None,
     ) -> Message | None:
-        """Return the newest message with a key, a subject or headers; None if the stream has none.
+        """Return the newest message with the given key, subject and headers, or None if there is none.
 
-        The servers search from the end of the stream, so an old or missing key takes longer than a new one.
-        In a compacted stream, a key has no message if its newest one has expired or is a tombstone.
+        The servers search backwards from the end of the stream, so an old or missing key takes longer
+        than a recent one. In a compacted stream, a key counts as missing if its newest message has
+        expired or is a tombstone.
 
         Args:
-            subject: may have the wildcards of NATS.
-            headers: as for `subscribe`.
-            partition: the only one to search. Without it, the timestamps of all partitions decide.
-            resume: resume partitions that are paused.
-            timeout: for the whole search. Without it, the search goes on while it makes progress.
+            subject: The subject to match. NATS wildcards are allowed.
+            headers: The headers to match, as in `subscribe`.
+            partition: The only partition to search. By default all are searched, and the
+                latest timestamp wins.
+            resume: Resume paused partitions.
+            timeout: Seconds for the whole search. By default it continues as long as it makes progress.
 
         Raises:
-            NotFoundError: there is no such stream or partition.
-            PartitionPausedError: a partition is paused.
-            ValueError: the subject is invalid.
+            NotFoundError: The stream or partition does not exist.
+            PartitionPausedError: A partition is paused, and `resume` is False.
+            ValueError: The subject is invalid.
         """
         only = Filter.of(None if subject is None else [subject], None if key is None else [key], headers)
-        wanted = Wanted(stream, resume=resume, filter=only)
-        return await Search(self._router, self._options, wanted).run(partition, timeout)
+        wanted = SubscriptionSpec(stream, resume=resume, filter=only)
+        return await LatestMessageSearch(self._router, self._options, wanted).run(partition, timeout)
 
     @asynccontextmanager
     async def consumer(
@@ -613,27 +634,30 @@ class Client(TableCall, QueueMethods):
         headers: Mapping[str, bytes | None] | None = None,
         on_gap: OnGap | None = None,
     ) -> AsyncIterator[Consumer]:
-        """Become a member of a consumer group: `async with client.consumer("g", streams=["s"]) as messages`.
+        """Join a consumer group: `async with client.consumer("g", streams=["s"]) as messages`.
 
-        Leaving the block stores what was handled and leaves the group.
+        Leaving the block stores the positions of the handled messages and leaves the group.
 
         Args:
-            group: its id; the first member creates it.
-            consumer_id: unique in the group, random if None.
-            streams: what this member wants to read.
-            start: where a partition begins that the group has not read yet. The default is "new", with
-                a warning if the group skips messages because of it.
-            checkpoint_interval: seconds between two checkpoints, 0 for none but the last.
-            handover: seconds a new owner of a partition gives the old one to store how far it came.
-            subjects, keys, headers: filters, as for `subscribe`. What they leave out counts as handled for
-                the whole group, so all members should have the same.
-            on_gap: as for `subscribe`.
+            group: The id of the group. The first member creates the group.
+            consumer_id: The id of this member, unique in the group. Defaults to a random id.
+            streams: The streams that this member consumes.
+            start: Where to start in partitions that the group has not read yet. Defaults to "new", with a
+                warning if that skips messages.
+            checkpoint_interval: Seconds between automatic checkpoints. With 0, positions are not stored
+                periodically, but still on leaving.
+            handover: Seconds that the new owner of a partition waits for the old one to store its position.
+            subjects: A filter, as in `subscribe`. Messages that filters exclude count as handled for the
+                whole group, so all members should use the same filters.
+            keys: A filter, as in `subscribe`.
+            headers: A filter, as in `subscribe`.
+            on_gap: Called when messages were removed before they were read, as in `subscribe`.
 
         Raises:
-            AlreadyMemberError: there is no such stream. Servers of earlier versions also refuse a consumer_id
-                that the group has; others let the new member take its place.
+            AlreadyMemberError: One of the streams does not exist. Older servers also reject a `consumer_id`
+                that is in use, whereas current servers replace the old member.
         """
-        import secrets  # only members need it
+        import secrets  # imported late, because only group members need it
 
         consumer = Consumer(
             self._router,
@@ -651,7 +675,7 @@ class Client(TableCall, QueueMethods):
         )
         await consumer.join()
         try:
-            async with Job(self._router.tasks, consumer.run):
+            async with ScopedTask(self._router.tasks, consumer.run):
                 await consumer.begun()
                 with consumer._spans or nullcontext():
                     yield consumer
@@ -671,16 +695,16 @@ class Client(TableCall, QueueMethods):
         created: int | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Store an offset under a name, for one partition. It is gone when the stream is deleted.
+        """Store an offset of a partition under a cursor id. Deleting the stream deletes its cursors.
 
         Args:
-            created: `creation_timestamp` of the stream that was read, for who may come late; None means the
-                stream that has the name now, or will.
+            created: The `creation_timestamp` of the stream that was read. It keeps a late call from storing
+                the offset for a newer stream of the same name.
 
         Raises:
-            StreamDeletedError: the stream that was created then does not exist any more.
-            UnsupportedError: the server has no cursors.
-            CursorsDisabledError: cursors are switched off (`cursors.stream.partitions`).
+            StreamDeletedError: The stream with the timestamp `created` no longer exists.
+            UnsupportedError: The server does not support cursors.
+            CursorsDisabledError: Cursors are disabled (`cursors.stream.partitions`).
         """
         await self._set_position(cursor_id, stream, partition, offset, created=created, timeout=timeout)
 
@@ -695,22 +719,21 @@ class Client(TableCall, QueueMethods):
         instance: str = "",
         timeout: float | None = None,
     ) -> None:
-        """As `set_cursor`. `instance` is that of the member of a group that stores its position."""
+        """Store a cursor. `instance` identifies the running group member that stores its position."""
         request = api_pb2.SetCursorRequest(
             stream=stream, partition=partition, cursorId=cursor_id, offset=offset, instance=instance
         )
-        if created is None:
-            await self._call_for_cursor("SetCursor", request, timeout)
-            return
-        await self._call_for_cursor("SetCursor", request, timeout, {CREATED: str(created)})
+        metadata = NO_METADATA if created is None else {_STREAM_CREATED_HEADER: str(created)}
+        await self._call_for_cursor("SetCursor", request, timeout, metadata)
 
     async def fetch_cursor(
         self, cursor_id: str, stream: str, partition: int = 0, *, timeout: float | None = None
     ) -> int:
-        """Return the offset last stored, -1 if there is none.
+        """Return the offset that was last stored under a cursor id, or -1 if there is none.
 
         Raises:
-            LiftbridgeError: as `set_cursor` does.
+            UnsupportedError: The server does not support cursors.
+            CursorsDisabledError: Cursors are disabled (`cursors.stream.partitions`).
         """
         request = api_pb2.FetchCursorRequest(stream=stream, partition=partition, cursorId=cursor_id)
         raw = await self._call_for_cursor("FetchCursor", request, timeout)
@@ -729,10 +752,10 @@ class Client(TableCall, QueueMethods):
             )
             raise CursorsDisabledError(error.code, text) from error
         key = f"{request.cursorId},{request.stream},{request.partition}"
-        place = zlib.crc32(key.encode()) % count
+        cursors_partition = zlib.crc32(key.encode()) % count
         try:
             return await self._router.call_leader(
-                method, request.SerializeToString(), CURSORS, place, timeout, metadata
+                method, request.SerializeToString(), CURSORS, cursors_partition, timeout, metadata
             )
         except NotFoundError as error:
             if not metadata:
@@ -754,20 +777,20 @@ async def connect(
     """Connect to a cluster: `async with connect("host:9292") as client`.
 
     Args:
-        addresses: of one server or several, "host:port"; the others are found through them.
-        tls: a context, such as `tls_context` makes; plaintext without one.
-        token: identifies this client, as `liftbridge token create` prints it. A `Path` is a file that has the
-            token, and is read again when it changes. A function returns the token, or is `async` and does so;
-            it is called again when a server refuses the last one. Tokens are sent over TLS, or to this
-            machine.
-        options: time-outs and bounds.
-        fail_fast: try each address once, instead of all of them again and again until `Options.timeout`.
+        *addresses: The "host:port" of one or more servers. The client discovers the others through them.
+        tls: A TLS context, such as one from `tls_context`. Without it, connections are not encrypted.
+        token: A token from `liftbridge token create`, the `Path` of a file that contains one, or a
+            function or coroutine function that returns one. A file is reread when it changes, and a
+            function is called again when a server rejects its last token. Tokens are sent only over TLS
+            or to a loopback address.
+        options: Timeouts and limits.
+        fail_fast: Try each address only once, instead of retrying until `Options.timeout`.
 
     Raises:
-        UnavailableError: none of them could be reached within `Options.timeout`.
-        TlsError: TLS with the server failed, or is missing where the token would cross the network.
-        ValueError: an address is not of the form host:port, or the token cannot be one.
-        OSError: the file with the token cannot be read.
+        UnavailableError: No server could be reached within `Options.timeout`.
+        TlsError: The TLS handshake failed, or the token would cross the network unencrypted.
+        ValueError: An address is not of the form host:port, or the token is malformed.
+        OSError: The token file cannot be read.
     """
     options = options or Options()
     credentials = None if token is None else Credentials(token)
@@ -776,6 +799,3 @@ async def connect(
             await router.find_first()
         await router.discover()
         yield Client(router, options)
-
-
-__all__ = ["Client", "LiftbridgeError", "connect"]

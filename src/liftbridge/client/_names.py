@@ -1,4 +1,4 @@
-"""What `import liftbridge.client` offers."""
+"""The names that `liftbridge.client` exports."""
 
 from liftbridge.client._client import Client, connect
 from liftbridge.client._cluster.cluster import Cluster

@@ -1,11 +1,11 @@
 """The exceptions of the client: one class for each case that a caller may want to handle separately.
 
-Every exception is a `LiftbridgeError`. Those with a gRPC status are `RpcError`s. A status without its own
-class becomes a plain `RpcError`, so no answer is lost. `UnknownOutcomeError` means that a published message
-may be stored or not. It is raised for nothing else.
+Every exception is a `LiftbridgeError`, and those with a gRPC status are `RpcError`s. A status without a class
+of its own is raised as a plain `RpcError`. `UnknownOutcomeError` is reserved for published messages that may
+or may not be stored.
 
-The text of an exception ends with the next step. `advice` of the class has it if the cause does not decide
-it.
+Each error message ends with a suggested next step. The class attribute `advice` supplies it when it does not
+depend on the cause.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import enum
 from typing import ClassVar
 
-from liftbridge.protocol.reasons import LED_ELSEWHERE as LED_ELSEWHERE
 from liftbridge.protocol.reasons import Reason, reason_in_text
 
 __all__ = [
@@ -74,24 +73,26 @@ class StatusCode(enum.IntEnum):
 
 
 class LiftbridgeError(Exception):
-    """The base of all errors of the client."""
+    """The base class of all client errors."""
 
 
 class ClientClosedError(LiftbridgeError):
-    """The client, publisher or subscription is used after its `async with` block has ended."""
+    """A client, publisher or subscription was used after its `async with` block ended."""
 
 
 class RpcError(LiftbridgeError):
-    """A call ended with a status other than OK.
+    """A call that ended with a gRPC status other than OK.
 
-    `code` is the gRPC status, `message` the server's words. `reason` is for programs: it equals a `Reason`,
-    the name of a code if there is no more specific one, or a reason that a newer server has introduced.
-    `may_have_run` tells whether the server can have carried out the call all the same: False only if it
-    certainly has not.
+    Attributes:
+        code: The gRPC status code.
+        message: The error text from the server.
+        reason: The machine-readable cause: a `Reason`, a reason that a newer server has introduced, or the
+            name of `code` if there is nothing more specific.
+        may_have_run: Whether the server may have executed the call despite the error.
     """
 
     advice: ClassVar[str] = ""
-    """What to do next, for the text of the exception."""
+    """A suggested next step, which is appended to the error message."""
 
     def __init__(
         self, code: StatusCode, message: str, *, may_have_run: bool = False, reason: str = ""
@@ -102,7 +103,7 @@ class RpcError(LiftbridgeError):
         self.reason = str(reason) or reason_in_text(code.name, message)
         self.may_have_run = may_have_run
         self.cut_off = False
-        """An earlier attempt of the same call was cut off, and may have been carried out."""
+        """Whether an earlier attempt of the same call was interrupted and may have been executed."""
 
     def __str__(self) -> str:
         text = f"{self.message} ({self.code.name})" if self.message else self.code.name
@@ -116,38 +117,37 @@ class UnavailableError(RpcError):
 
 
 class TlsError(UnavailableError):
-    """TLS with the server failed: a certificate is not trusted, or the server wants one. Not tried again."""
+    """TLS failed, for example because a certificate is untrusted or missing. It is not retried."""
 
     advice = "check the files given to tls_context, and whether the server uses TLS on this port"
 
 
 class UnreachableServerError(UnavailableError):
-    """A server of the cluster cannot be reached at the address that it tells clients."""
+    """A server of the cluster cannot be reached at its advertised address."""
 
     advice = ""
 
 
 class TokenRefusedError(UnavailableError):
-    """A server has refused a token that may have been renewed since. The call has not run, and is repeated
-    with the new one."""
+    """A server rejected an outdated token. The call did not run, and is retried with a fresh token."""
 
     advice = ""
 
 
 class DeadlineExceededError(RpcError, TimeoutError):
-    """The call took longer than its time-out. The server may have carried it out."""
+    """The call exceeded its timeout. The server may still have executed it."""
 
     advice = "try again, or allow more time: Options.timeout, or the argument timeout"
 
 
 class InvalidArgumentError(RpcError):
-    """The server refuses the request as such; the text says what is wrong with it."""
+    """The server rejected the request as invalid. The message says why."""
 
 
 class NotFoundError(RpcError):
-    """There is no such stream, partition, group or member."""
+    """The stream, partition, group or member does not exist."""
 
-    advice = "check the name: `await client.metadata()` has what exists"
+    advice = "check the name: `await client.metadata()` lists the existing streams"
 
 
 class CursorsDisabledError(NotFoundError):
@@ -161,7 +161,7 @@ class StreamExistsError(RpcError):
 
 
 class StreamDeletedError(NotFoundError):
-    """The stream was deleted while it was read."""
+    """The stream was deleted while it was being read."""
 
     advice = "if it is created again, subscribe again"
 
@@ -171,31 +171,31 @@ class PartitionPausedError(RpcError):
 
 
 class PartitionReadonlyError(RpcError):
-    """The partition is read-only: a publish is refused, a subscription has read it to its end."""
+    """The partition is read-only: a publish was rejected, or a subscription reached its end."""
 
     advice = "`await client.set_readonly(stream, readonly=False)` makes it writable, unless it is a mirror"
 
 
 class PermissionDeniedError(RpcError):
-    """This client is not allowed to do that."""
+    """The authorization policy does not allow this client to make the call."""
 
     advice = "ask whoever runs the server for a rule in its policy"
 
 
 class ResourceExhaustedError(RpcError):
-    """A limit of the server was reached; the text says which."""
+    """A limit of the server was reached. The message names the limit."""
 
     advice = "wait and try again, or raise that limit of the server"
 
 
 class ResponseTooLargeError(ResourceExhaustedError):
-    """The server sends a message that is longer than `Options.max_message_bytes`."""
+    """The server sent a message that is larger than `Options.max_message_bytes`."""
 
     advice = "raise Options.max_message_bytes"
 
 
 class UnauthenticatedError(RpcError):
-    """The server does not know who this client is."""
+    """The client did not present a valid token or certificate."""
 
     advice = "connect with a valid token or certificate"
 
@@ -203,11 +203,11 @@ class UnauthenticatedError(RpcError):
 class UnsupportedError(RpcError):
     """This server does not implement the call."""
 
-    advice = "update the server, or do without the call"
+    advice = "update the server, or avoid this call"
 
 
 class AlreadyMemberError(RpcError):
-    """The group has a member of this id already, or one of the streams does not exist."""
+    """The group already has a member with this id, or one of the streams does not exist."""
 
     advice = (
         "choose another consumer_id, or wait until the group removes the old member; create missing streams"
@@ -215,18 +215,17 @@ class AlreadyMemberError(RpcError):
 
 
 class ConsumerFencedError(RpcError):
-    """Another run of this member has joined the group with the same consumer_id, and has its partitions."""
+    """Another consumer joined the group with the same `consumer_id` and took over the partitions."""
 
     advice = "end this program, or give each member a consumer_id of its own"
 
 
 class PublishError(RpcError):
-    """The message was not stored; the text says why."""
+    """The published message was not stored. The error message says why."""
 
 
 class IncorrectOffsetError(PublishError):
-    """The partition's next offset is not the expected one (optimistic concurrency control); nothing was
-    stored."""
+    """The partition's next offset is not `expected_offset`, so the message was not stored."""
 
     advice = "somebody else has published: read the newest message and decide again"
 
@@ -241,30 +240,32 @@ class MessageTooLargeError(PublishError, ResourceExhaustedError):
 
 
 class UnknownOutcomeError(RpcError):
-    """The message was sent, and nobody knows whether it is stored: no ack came before the connection broke.
+    """The message was sent, but no ack arrived, so it may or may not be stored.
 
-    A caller for whom a duplicate is better than a loss publishes again, or asks for that with
-    `at_least_once=True`.
+    If a duplicate is preferable to a loss, publish the message again or pass `at_least_once=True`.
     """
 
     advice = "read the end of the stream before publishing it again, or publish with at_least_once=True"
 
 
 class AckTimeoutError(UnknownOutcomeError, TimeoutError):
-    """No ack came in time. The message may be stored now or later."""
+    """No ack arrived in time. The message may already be stored, or may be stored later."""
 
 
 class LogTruncatedError(LiftbridgeError):
-    """A subscription found the partition shorter than what it had already delivered.
+    """A subscription found that the partition no longer contains offsets that it had already delivered.
 
-    The stream was deleted and created anew, or its log lost messages that had not been synced. `expected` is
-    the offset that was due, `found` the one that came.
+    Either the stream was deleted and recreated, or its log lost messages that had not been synced.
+
+    Attributes:
+        expected: The offset that should have come next.
+        found: The offset that came instead.
     """
 
     def __init__(self, stream: str, partition: int, expected: int, found: int) -> None:
         super().__init__(
-            f"partition {partition} of stream {stream!r} goes on at offset {found} where {expected} is due: "
-            "the stream was created anew, or its log has lost messages; subscribe again from where you want "
+            f"partition {partition} of stream {stream!r} continues at offset {found} instead of {expected}: "
+            "the stream was recreated, or its log has lost messages; subscribe again from where you want "
             "to read"
         )
         self.expected = expected
@@ -276,7 +277,7 @@ class ConsumerReplacedError(LiftbridgeError):
 
 
 class JobLostError(LiftbridgeError):
-    """The worker does not hold the job any more: its lease has ended, or the queue was purged."""
+    """The worker no longer holds the job, because its lease expired or the queue was purged."""
 
 
 _CLASSES: dict[StatusCode, type[RpcError]] = {
@@ -293,5 +294,5 @@ _CLASSES: dict[StatusCode, type[RpcError]] = {
 
 
 def from_status(code: StatusCode, message: str, *, may_have_run: bool = True, reason: str = "") -> RpcError:
-    """Make the exception for a status that a call ended with."""
+    """Return the exception for the gRPC status that ended a call."""
     return _CLASSES.get(code, RpcError)(code, message, may_have_run=may_have_run, reason=reason)

@@ -1,7 +1,6 @@
-"""The settings of a client: timeouts and limits, in one immutable value.
+"""The timeouts and limits of a client.
 
-Times are in seconds, and sizes in bytes. The defaults are those of the official Go client. Where that has no
-limit, there is one here, so nothing waits for ever.
+The defaults are those of the official Go client, except that nothing is allowed to wait forever.
 """
 
 from __future__ import annotations
@@ -16,41 +15,41 @@ MIB = 1024 * KIB
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """What `connect` takes as keyword arguments, apart from TLS.
+    """Timeouts and limits for `connect`. Times are in seconds, and sizes in bytes.
 
     Raises:
-        ValueError: a value is not positive, or a window lies outside of what HTTP/2 can express.
+        ValueError: A value is not positive, or `stream_window` is outside the range that HTTP/2 allows.
     """
 
     timeout: float = 10.0
-    """For one call and all its attempts, unless the method is told otherwise."""
+    """The default timeout of a call, including its retries."""
     ack_timeout: float = 5.0
     """How long a publish waits for its ack."""
     retry_timeout: float = 30.0
-    """How long a subscription tries to go on after a fault, and a message without an ack is sent again."""
+    """How long subscriptions reconnect after a failure, and unacknowledged messages are resent."""
     retry_pause: float = 0.05
-    """Between two attempts; doubled each time up to a second."""
+    """The delay before the first retry. It doubles with each retry, up to one second."""
     connect_timeout: float = 5.0
-    """For one attempt to connect, TLS included."""
+    """The timeout of one connection attempt, including the TLS handshake."""
     metadata_interval: float = 30.0
-    """How often subscriptions look for partitions that were added to their stream."""
+    """How often subscriptions poll for partitions that were added to their stream."""
     keepalive_interval: float = 20.0
-    """Without a byte from the server for so long while calls are open, it is sent a PING.
+    """How long a server may be silent while calls are open, before the client sends a PING.
 
-    Servers of the original Liftbridge close connections with frequent PINGs: they get one after five minutes
-    at the earliest."""
+    The original Go server closes connections that ping often, so it is pinged at most every five minutes.
+    """
     keepalive_timeout: float = 10.0
-    """Without a byte for so long after that PING, the connection is given up."""
+    """How long the server may stay silent after a PING, before the client closes the connection."""
     stream_window: int = 1 * MIB
-    """Bytes the server may send on one call ahead of its reader: what a slow subscription can hold."""
+    """The HTTP/2 flow control window of each call, which bounds the buffer of a slow subscription."""
     max_message_bytes: int = 72 * MIB
-    """The longest message accepted from a server. Stored messages fit: NATS takes up to 64 MiB."""
+    """The largest message accepted from a server. The default covers the NATS maximum of 64 MiB."""
     blocked_timeout: float = 300.0
-    """For how long a member of a consumer group stays one while its program blocks the event loop."""
+    """How long a consumer keeps its group membership while the program blocks the event loop."""
     write_buffer: int = 1 * MIB
-    """Bytes that wait for the socket of a connection; who has more to send waits."""
+    """The size of each connection's send buffer. Senders wait while it is full."""
     tracing: bool = True
-    """Whether to take part in the traces of a program that uses OpenTelemetry."""
+    """Whether to create spans if the program uses OpenTelemetry."""
 
     def __post_init__(self) -> None:
         for field in fields(self):

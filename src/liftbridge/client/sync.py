@@ -1,4 +1,4 @@
-"""The client for scripts, notebooks and threads: the names of `liftbridge.client`, without `await`.
+"""The synchronous client for scripts, notebooks and threads: the API of `liftbridge.client` without `await`.
 
     import liftbridge.client.sync
 
@@ -9,10 +9,9 @@
             for message in messages:
                 print(message.offset, message.value)
 
-The async client does the work, in a thread of its own (`sync_loop`). `sync_client` has the classes.
+Each client runs the async client on an event loop in a background thread.
 """
 
-from liftbridge.client._queues.sync import Job, Queue
 from liftbridge.client._shared_names import *  # noqa: F403
 from liftbridge.client._shared_names import __all__ as _shared
 from liftbridge.client._sync.client import (
@@ -24,6 +23,7 @@ from liftbridge.client._sync.client import (
     Subscription,
     connect,
 )
+from liftbridge.client._sync.queues import Job, Queue
 from liftbridge.client.errors import *  # noqa: F403
 from liftbridge.client.errors import __all__ as _errors
 

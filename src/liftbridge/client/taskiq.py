@@ -1,14 +1,13 @@
-"""A broker for taskiq on a work queue: `broker = LiftbridgeBroker("127.0.0.1:9292")`.
+"""A taskiq broker backed by a work queue: `broker = LiftbridgeBroker("127.0.0.1:9292")`.
 
-taskiq confirms a task when it has run, also after an exception: its middlewares do the retries. The queue
-brings back the tasks of workers that die, and delays those with the label `delay`.
+taskiq acknowledges a task after running it, even if it raised an exception, and leaves retries to its
+middlewares. The queue redelivers the tasks of workers that die, and delays tasks that have the label `delay`.
 
-taskiq has no negative acknowledgement, and it runs each message in an asyncio task that it does not expose.
-The first thing that this task does is to have the broker's formatter parse the message. So the broker wraps
-its formatter, and watches the asyncio task from there.
+taskiq has no negative ack, and runs each message in an asyncio task that it does not expose. That asyncio
+task starts by calling the broker's formatter, so the broker wraps its formatter to find and watch the task.
 
-Invariant: a job fails if taskiq skips it, if it exceeds the timeout, or if its asyncio task ends without
-confirming it.
+Invariant: a job fails if taskiq skips it, if it exceeds the timeout, or if its asyncio task ends
+without acknowledging it.
 """
 
 from __future__ import annotations
@@ -30,15 +29,18 @@ from liftbridge.client._queues.methods import check_numbers
 
 
 class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
-    """Keeps tasks in a stream. It creates the stream, with one partition and one replica, if there is none.
+    """A taskiq broker that keeps tasks in a stream.
+
+    If the stream does not exist, it is created with one partition and one replica.
 
     Args:
-        addresses: of servers, as for `connect`.
-        group: the workers of a group share the tasks.
-        lease: as for `Client.queue`.
-        max_deliver: a task becomes a dead letter after so many deliveries that were not confirmed.
-        timeout: seconds after which a task is cancelled and comes again. None is no limit.
-        connecting: further arguments of `connect`, such as `tls` and `token`.
+        *addresses: Server addresses, as in `connect`.
+        stream: The name of the stream.
+        group: The queue group. Workers in the same group share the tasks.
+        lease: Seconds until the tasks of a dead worker are redelivered, as in `Client.queue`.
+        max_deliver: The number of unacknowledged deliveries after which a task becomes a dead letter.
+        timeout: Seconds after which a running task is cancelled and redelivered. Defaults to no limit.
+        **connecting: Further arguments for `connect`, such as `tls` and `token`.
     """
 
     def __init__(
@@ -54,36 +56,36 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
         super().__init__()
         check_numbers(timeout=timeout)
         self._timeout = timeout or math.inf
-        self._executions: dict[object, _Execution] = {}  # by their asyncio tasks
+        self._executions: dict[object, _TaskExecution] = {}  # by asyncio task
         self._connect = partial(lc.connect, *addresses, **connecting)
         self._queue = partial(
             lc.Client.queue, stream=stream, group=group, lease=lease, max_deliver=max_deliver
         )
         self._stream = stream
         self._partitioner = lc.RoundRobin()
-        self._blocks = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
         self._client: lc.Client | None = None
 
     async def startup(self) -> None:
-        """Connect. Raises as `connect` does."""
-        async with AsyncExitStack() as blocks:
-            client = await blocks.enter_async_context(self._connect())
+        """Connect, and create the stream if necessary. Raises the errors of `connect`."""
+        async with AsyncExitStack() as stack:
+            client = await stack.enter_async_context(self._connect())
             if self._stream not in (await client.metadata([self._stream])).streams:
                 await client.create_stream(self._stream, exist_ok=True)
             self._client = client
-            self._blocks.push_async_exit(blocks.pop_all())
-        await super().startup()  # its handlers may send tasks
+            self._exit_stack.push_async_exit(stack.pop_all())
+        await super().startup()  # taskiq's startup handlers may already send tasks
 
     async def shutdown(self) -> None:
-        """Give back the tasks that have not finished, and disconnect."""
+        """Return unfinished tasks to the queue, and disconnect."""
         try:
             await super().shutdown()
         finally:
             self._client = None
-            await self._blocks.aclose()
+            await self._exit_stack.aclose()
 
     async def kick(self, message: BrokerMessage) -> None:
-        """Publish a task. Raises as `Client.publish` does."""
+        """Publish a task. Raises the errors of `Client.publish`."""
         delay = message.labels.get("delay")
         await self._connected().publish(
             self._stream,
@@ -98,16 +100,16 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         """Yield tasks. The worker stays in the queue until `shutdown`, so that running ones can finish."""
-        jobs = await self._blocks.enter_async_context(self._queue(self._connected()))
-        self._blocks.callback(jobs.stop)  # `shutdown` is no failure of the tasks that still run
+        jobs = await self._exit_stack.enter_async_context(self._queue(self._connected()))
+        self._exit_stack.callback(jobs.stop)  # at shutdown, running tasks are released instead of failed
         jobs._intake.timeout = self._timeout
         if not isinstance(self.formatter, _WatchingFormatter):  # type: ignore[has-type]
             self.formatter = _WatchingFormatter(self, self.formatter)  # type: ignore[has-type]
         try:
             async for job in jobs:
-                execution = _Execution(job, self._timeout, self._executions)
+                execution = _TaskExecution(job, self._timeout, self._executions)
                 message = AckableMessage(data=b"", ack=execution.acknowledge)
-                message.data = _Payload(execution)  # validation might convert it to plain bytes
+                message.data = _JobPayload(execution)  # validation might convert it to plain bytes
                 yield message
         finally:
             jobs.stop()
@@ -118,15 +120,15 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
         return self._client
 
 
-class _Execution:
-    """One delivery of a job on its way through taskiq.
+class _TaskExecution:
+    """One delivery of a job while taskiq processes it.
 
     Attributes:
-        failure: why an acknowledgement by taskiq does not mean that the task has run to its end.
-        requeued: whether the task was published again, as the middlewares for retries do.
+        failure: The error that fails the job even if taskiq acknowledges it.
+        requeued: Whether the task was published again, as retry middlewares do.
     """
 
-    def __init__(self, job: lc.Job, timeout: float, running: dict[object, _Execution]) -> None:
+    def __init__(self, job: lc.Job, timeout: float, running: dict[object, _TaskExecution]) -> None:
         self.job = job
         self.task_id = ""
         self.failure: BaseException | None = None
@@ -148,7 +150,7 @@ class _Execution:
         if self.failure is not None:
             self._fail(self.failure)
         elif self.job._delivery.result is None:
-            with suppress(lc.JobLostError):  # the client has logged it
+            with suppress(lc.JobLostError):  # the client has already logged the lost job
                 await self.job.done()
 
     def _on_timeout(self, task: asyncio.Task[Any]) -> None:
@@ -180,19 +182,19 @@ class _Execution:
             self.job._intake.finish(delivery, None if self.requeued else error)
 
 
-class _Payload(bytes):
-    """The value of a job, by which the formatter finds its execution."""
+class _JobPayload(bytes):
+    """A job's value that also carries its execution, so that the formatter can find it."""
 
-    execution: _Execution
+    execution: _TaskExecution
 
-    def __new__(cls, execution: _Execution) -> _Payload:
+    def __new__(cls, execution: _TaskExecution) -> _JobPayload:
         payload = super().__new__(cls, execution.job.value)
         payload.execution = execution
         return payload
 
 
 class _WatchingFormatter(TaskiqFormatter):  # type: ignore[misc]
-    """Wraps the formatter of a broker, and notices the messages that taskiq is going to skip."""
+    """A wrapper around the broker's formatter that detects the messages that taskiq will skip."""
 
     def __init__(self, broker: AsyncBroker, wrapped: TaskiqFormatter) -> None:
         self._broker = broker
@@ -202,13 +204,13 @@ class _WatchingFormatter(TaskiqFormatter):  # type: ignore[misc]
         return self._wrapped.dumps(message)
 
     def loads(self, message: bytes) -> TaskiqMessage:
-        if not isinstance(message, _Payload):
+        if not isinstance(message, _JobPayload):
             return self._wrapped.loads(message)
         execution = message.execution
         execution.watch_current_task()
         try:
             parsed = self._wrapped.loads(execution.job.value)
-            # The receiver parses the labels next, in place, and skips the task if that fails.
+            # taskiq's receiver parses the labels next, in place, and skips the task if that fails.
             trial = copy.copy(parsed)
             trial.labels = dict(parsed.labels)
             trial.parse_labels()

@@ -1,7 +1,7 @@
-"""The values that the client takes and returns: messages, acks, metadata, positions. Immutable and typed.
+"""The immutable data types that the client takes and returns: messages, acks, metadata and positions.
 
-`Message` and `Ack` are named tuples, because a replay creates hundreds of thousands of them per second, and
-no other immutable type is as fast. Timestamps are nanoseconds since the Unix epoch, as in the API.
+`Message` and `Ack` are named tuples because a replay creates hundreds of thousands of them per second, and no
+other immutable type is as fast. Timestamps are nanoseconds since the Unix epoch, as in the gRPC API.
 """
 
 from __future__ import annotations
@@ -17,107 +17,108 @@ from typing import Any, Literal, NamedTuple
 from liftbridge.proto import api_pb2
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
-# The years 2001 to 2096 in other units. As nanoseconds, these numbers lie in the first weeks of 1970.
+# The year 2001 as a Unix time in other units. Up to four times these values (2096) suggests the wrong unit,
+# since as nanoseconds they lie in the first weeks of 1970.
 _OTHER_UNITS = {"seconds": 10**9, "milliseconds": 10**12, "microseconds": 10**15}
 
 logger = logging.getLogger("liftbridge.client")
 
 
 class AckPolicy(enum.IntEnum):
-    """When a publish is acknowledged."""
+    """The point at which the server acknowledges a published message."""
 
     LEADER = 0
-    """When the leader of the partition has stored the message."""
+    """When the partition leader has stored the message."""
     ALL = 1
-    """When it is committed: all in-sync replicas have it."""
+    """When the message is committed, which means that all in-sync replicas have it."""
     NONE = 2
-    """Never: what goes wrong stays unknown."""
+    """Never. The publisher does not learn whether the message was stored."""
 
 
 @dataclass(frozen=True)
 class Timestamp:
-    """A position in time, where a datetime (microseconds) is not exact enough."""
+    """A point in time with nanosecond precision, for when a `datetime` is not precise enough."""
 
     nanoseconds: int
-    """Since the Unix epoch."""
+    """Nanoseconds since the Unix epoch."""
 
 
 StartPosition = Literal["new", "earliest", "latest"] | int | datetime | Timestamp
-"""Where a subscription begins: with what is published from now on, with the oldest message, with the newest,
-at an offset, or at the first message that is not older than a time."""
+"""Where a subscription starts: at the next published message ("new"), the oldest message ("earliest"), the
+newest message ("latest"), an offset, or the first message at or after a time."""
 
 StopPosition = Literal["latest"] | int | datetime | Timestamp | None
-"""Where a subscription ends, inclusive: at what is the newest message now, at an offset, at the last message
-that is not newer than a time; None for never."""
+"""Where a subscription stops, inclusive: at the currently newest message ("latest"), an offset, the last
+message at or before a time, or never (None)."""
 
 
 class Message(NamedTuple):
-    """A message of a stream."""
+    """A message read from a stream."""
 
     offset: int
-    """Its place in the partition."""
+    """The position of the message in its partition."""
     key: bytes
-    """Empty if it has none: the API does not tell the two apart."""
+    """The key, or empty if there is none. The API does not distinguish a missing key from an empty one."""
     value: bytes
     timestamp: int
-    """When the leader received it."""
+    """When the partition leader received the message, in nanoseconds since the epoch."""
     stream: str
     partition: int
     subject: str
-    """The NATS subject it arrived on."""
+    """The NATS subject on which the message arrived."""
     reply_subject: str
     headers: dict[str, bytes]
-    """Those of the publisher, and `subject` and `reply`, which the server adds."""
+    """The publisher's headers, plus `subject` and `reply`, which the server adds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Messages that were removed before they were read."""
+    """A range of messages that were removed before they were read."""
 
     stream: str
     partition: int
     first: int
-    """The offset that was due."""
+    """The first missing offset."""
     next: int
-    """The offset where reading goes on."""
+    """The offset at which reading continues."""
 
     @property
     def count(self) -> int:
-        """How many offsets are missing."""
+        """The number of missing offsets."""
         return self.next - self.first
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The next messages of a partition, and how far it has been read with them."""
+    """The next messages of a partition, and the read position after them."""
 
     partition: int
     messages: list[Message]
-    """Empty if a filter has left out all of them."""
+    """The messages, or an empty list if a filter excluded all of them."""
     offset: int
-    """The last offset that was returned or left out: the one to store as a cursor."""
+    """The last offset that was returned or filtered out. Store this one as a cursor."""
     timestamp: int
-    """The time of the partition at that offset, 0 if unknown."""
+    """The timestamp of the message at `offset`, or 0 if unknown."""
     skipped: int = 0
-    """How many offsets a filter has left out since the progress before."""
+    """The number of offsets that a filter excluded since the previous `Progress`."""
 
 
 class Ack(NamedTuple):
-    """That a message is stored."""
+    """The server's confirmation that a message is stored."""
 
     stream: str
     partition: int
     offset: int
-    """The place the message got."""
+    """The offset at which the message is stored."""
     subject: str
-    """The NATS subject it went through."""
+    """The NATS subject on which the message was published."""
     correlation_id: str
     reception_timestamp: int
-    """Equals the stored message's timestamp."""
+    """When the leader received the message. This is also the stored message's timestamp."""
     commit_timestamp: int
     """When the ack was sent."""
     duplicate: bool = False
-    """Whether a message with the same `Nats-Msg-Id` was there before. The offset is that of the first one."""
+    """Whether a message with the same `Nats-Msg-Id` was already stored. `offset` then refers to that one."""
 
 
 class Outgoing(NamedTuple):
@@ -125,13 +126,13 @@ class Outgoing(NamedTuple):
 
     value: bytes
     key: bytes = b""
-    headers: Mapping[str, bytes] = {}  # nobody writes into it
+    headers: Mapping[str, bytes] = {}  # the shared default is never modified
     partition: int | None = None
-    """None leaves it to the partitioner."""
+    """The target partition, or None to let the partitioner choose."""
 
 
 def ack_policy_of(given: AckPolicy) -> AckPolicy:
-    """Return the member for a policy or its number. Raises ValueError."""
+    """Convert a policy or its number to an `AckPolicy`. Raises ValueError."""
     if isinstance(given, AckPolicy):
         return given
     try:
@@ -144,7 +145,7 @@ def ack_policy_of(given: AckPolicy) -> AckPolicy:
 def wrong_type(
     error: TypeError, value: object, key: object, headers: Mapping[str, object] | None
 ) -> TypeError:
-    """The error for a message that protobuf refuses: it says which part is not bytes."""
+    """Replace protobuf's TypeError with one that names the part of the message that is not bytes."""
     parts = {"value": value, "key": key}
     parts |= {f"header {name!r}": content for name, content in (headers or {}).items()}
     for name, content in parts.items():
@@ -157,9 +158,9 @@ def wrong_type(
 
 
 def names_of(names: Sequence[str]) -> Sequence[str]:
-    """Check a list of names. Raises TypeError for a text, which would count as a list of its letters."""
+    """Return a list of names, but raise TypeError for a string, which would be read as single letters."""
     if isinstance(names, str):
-        raise TypeError(f"several names can stand here: write [{names!r}], not {names!r}")
+        raise TypeError(f"expected a list of names: write [{names!r}], not {names!r}")
     return names
 
 
@@ -171,19 +172,19 @@ class Broker:
     host: str
     port: int
     partition_count: int
-    """Partitions that are not paused and have a replica there."""
+    """The number of unpaused partitions that have a replica on this server."""
     leader_count: int
-    """Of those, the ones it leads."""
+    """The number of unpaused partitions that this server leads."""
 
     @property
     def address(self) -> str:
-        """host:port, for connecting."""
+        """The address that clients connect to, as host:port."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
 class EventTimestamps:
-    """When something happened first and last since the server started; 0 for never."""
+    """The first and the latest time of an event since the server started, or 0 if it never occurred."""
 
     first: int
     latest: int
@@ -191,11 +192,11 @@ class EventTimestamps:
 
 @dataclass(frozen=True, slots=True)
 class PartitionInfo:
-    """A partition, as the server that answered knows it."""
+    """The metadata of a partition, as known to the responding server."""
 
     id: int
     leader: str
-    """Server id; empty if there is none."""
+    """The id of the leading server, or empty if there is none."""
     replicas: tuple[str, ...]
     isr: tuple[str, ...]
     high_watermark: int
@@ -205,60 +206,60 @@ class PartitionInfo:
     paused: bool
     readonly: bool
     received: EventTimestamps
-    """Reception of messages; known to the leader only."""
+    """When messages were received. Only the leader knows this."""
     paused_changes: EventTimestamps
     readonly_changes: EventTimestamps
 
 
 @dataclass(frozen=True, slots=True)
 class MirrorInfo:
-    """What a mirror copies."""
+    """The source that a mirror stream copies."""
 
     source: str
-    """The name of the other cluster in the configuration of the servers."""
+    """The name of the source cluster in the servers' configuration."""
     stream: str
-    """The name of the stream there."""
+    """The name of the stream in the source cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamInfo:
-    """A stream and its partitions by id."""
+    """The metadata of a stream, with its partitions by id."""
 
     name: str
     subject: str
     creation_timestamp: int
     partitions: Mapping[int, PartitionInfo]
     more_subjects: tuple[str, ...] = ()
-    """What it records besides `subject`."""
+    """The subjects that the stream records besides `subject`."""
     mirror: MirrorInfo | None = field(default=None, kw_only=True)
-    """None for an ordinary stream. The partitions of a mirror are read-only, but they grow."""
+    """The source of a mirror, or None for an ordinary stream. A mirror is read-only but still grows."""
 
     @property
     def subjects(self) -> tuple[str, ...]:
-        """All NATS subjects that it records."""
+        """All NATS subjects that the stream records."""
         return (self.subject, *self.more_subjects)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
-    """A consumer group."""
+    """The metadata of a consumer group."""
 
     id: str
     coordinator: str
-    """Server id."""
+    """The id of the server that coordinates the group."""
     epoch: int
-    """Changes with every change of the members, their streams or the coordinator."""
+    """A number that changes whenever the members, their streams or the coordinator change."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metadata:
-    """What a server knows of the cluster. Asked for by name, what does not exist is missing here."""
+    """A server's view of the cluster. Requested streams and groups that do not exist are omitted."""
 
     brokers: Mapping[str, Broker]
     streams: Mapping[str, StreamInfo]
     groups: Mapping[str, GroupInfo] = field(default_factory=dict)
     producer_numbers: bool = False
-    """Whether messages may be numbered (`numbering.py`)."""
+    """Whether the cluster deduplicates resent messages by their sequence numbers."""
 
 
 def message_of(raw: bytes) -> Message:
@@ -278,7 +279,7 @@ def message_of(raw: bytes) -> Message:
 
 
 def ack_of(ack: Any, partition: int) -> Ack:
-    """Translate an ack; the API's own does not name the partition."""
+    """Convert a protobuf ack, which does not contain the partition."""
     return Ack(
         ack.stream,
         partition,
@@ -334,11 +335,11 @@ def metadata_of(response: Any) -> Metadata:
 
 
 def nanoseconds_of(time: datetime | Timestamp) -> int:
-    """Nanoseconds since the Unix epoch.
+    """Convert a time to nanoseconds since the Unix epoch.
 
     Raises:
-        ValueError: a datetime without a time zone, which could be any time of a day.
-        TypeError: it is a bare number, whose unit nobody knows.
+        ValueError: The datetime has no time zone, so it is ambiguous.
+        TypeError: The time is a bare number, whose unit is unknown.
     """
     if isinstance(time, Timestamp):
         for unit, least in _OTHER_UNITS.items():

@@ -1,1 +1,1 @@
-"""What client and server must agree on: framing, error reasons, stream settings and credentials."""
+"""Definitions that client and server share: framing, error reasons, filters, settings and credentials."""

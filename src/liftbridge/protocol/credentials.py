@@ -1,7 +1,7 @@
-"""What clients send to identify themselves without a certificate: a token, or a name with a password.
+"""The credentials with which a client authenticates without a certificate: a token, or a name and password.
 
-Both go into the metadata `authorization` of each call, behind the word `Bearer`. Whoever reads them can use
-them, so they are sent over TLS or within a machine only.
+Both are sent as `authorization: Bearer ...` with each call. Anyone who intercepts them can use them, so they
+are sent only over TLS or to a loopback address.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ MAX_CHARACTERS = 1024
 
 
 def check_credentials(text: str) -> str:
-    """Return a token, or a name with a password, if it can be sent. Raises ValueError, without the text."""
+    """Return `text` if it is valid as credentials. Raises ValueError, whose message omits the text."""
     if not text or len(text) > MAX_CHARACTERS:
         raise ValueError(f"a token has 1 to {MAX_CHARACTERS} characters")
     if not text.isascii() or not text.isprintable() or text.strip() != text:
@@ -24,13 +24,13 @@ def check_credentials(text: str) -> str:
 
 
 def credentials_in(data: bytes) -> str:
-    """Return the credentials in a file: its first line with text. Raises ValueError, without the text."""
+    """Return the credentials on the first non-blank line of a file. Raises ValueError, which omits them."""
     lines = (unwrapped(line) for line in decode(data, secret=True).split("\n"))
     return check_credentials(next(filter(None, lines), ""))
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host, given by its address or as `localhost`, is this machine."""
+    """Return whether a host is a loopback address or `localhost`."""
     try:
         return ipaddress.ip_address(host.strip("[]").partition("%")[0]).is_loopback
     except ValueError:

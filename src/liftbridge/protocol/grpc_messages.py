@@ -1,9 +1,7 @@
-"""gRPC messages as bytes: a length prefix, then the message.
+"""The length-prefixed framing of gRPC messages.
 
-The prefix is a zero byte, which says that the message is not compressed, and four bytes of length, big
-endian. The C cores write it themselves (`native/shared/grpc.h`).
-
-Tests: tests/net/rpc/test_rpc_abuse.py, tests/native/test_wire_publish.py.
+The prefix is a zero byte, meaning uncompressed, and a four-byte big-endian length. Native code has its
+own implementation (`native/shared/grpc.h`).
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ PREFIX_SIZE = PREFIX.size
 
 
 def message_prefix(length: int) -> bytes:
-    """Return the prefix of a message that has so many bytes."""
+    """Return the prefix for a message of `length` bytes."""
     return PREFIX.pack(0, length)
 
 

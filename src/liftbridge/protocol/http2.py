@@ -1,11 +1,9 @@
-"""Parses and builds HTTP/2 frames (RFC 9113). Has no state of streams and does no I/O.
+"""Parsing and building of HTTP/2 frames (RFC 9113), without stream state or I/O.
 
-The server of purerpc uses h2 3.2.0. This costs 400 microseconds of CPU time for a unary call (235 to receive,
-165 to answer), because every frame becomes objects and events, and every header passes through several
-generators. A log server uses few kinds of frames. This module converts them to tuples and back, and
-`connection` keeps the state. Its checks follow RFC 9113 section by section.
-
-Tests: tests/net/rpc/test_rpc_abuse.py, tests/native/test_wire_http2.py.
+purerpc's server uses h2 3.2.0, which costs 400 microseconds of CPU time per unary call (235 to receive and
+165 to respond), because every frame becomes objects and events and every header passes through several
+generators. A log server needs few frame types, so this module converts them to plain tuples and back. The
+connection classes of the client and the server keep the state.
 """
 
 import enum
@@ -34,12 +32,12 @@ SETTINGS_MAX_CONCURRENT_STREAMS = 3
 SETTINGS_INITIAL_WINDOW_SIZE = 4
 SETTINGS_MAX_FRAME_SIZE = 5
 SETTINGS_MAX_HEADER_LIST_SIZE = 6
-# A setting of ours, from the range for experiments: the server takes PINGs as often as a client needs them.
+# A custom setting from the experimental range: the server accepts PINGs at any rate.
 SETTINGS_TAKES_PINGS = 0xF11B
-# What our servers and clients send in a PING to see whether the other side lives.
+# The payload of the keepalive PINGs of Liftbridge servers and clients.
 LIVE_PING = b"liftlive"
 
-# A trailer of ours: the server has done nothing for the call, so it can be made again.
+# A custom trailer: the server did not execute the call, so it is safe to retry.
 NOT_RUN = "liftbridge-not-run"
 
 _HEADER = struct.Struct(">HBBBL")
@@ -53,7 +51,7 @@ Frame = tuple[int, int, int, Buffer]
 
 
 class ErrorCode(enum.IntEnum):
-    """Why a stream or a connection ends (RFC 9113, 7)."""
+    """The error codes of RST_STREAM and GOAWAY frames (RFC 9113, 7)."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -72,7 +70,7 @@ class ErrorCode(enum.IntEnum):
 
 
 class ConnectionFailure(Exception):  # noqa: N818  # RFC 9113 calls it a connection error; that name is taken
-    """The peer broke HTTP/2 so that the connection cannot go on."""
+    """An HTTP/2 protocol violation by the peer that ends the whole connection."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -80,7 +78,7 @@ class ConnectionFailure(Exception):  # noqa: N818  # RFC 9113 calls it a connect
 
 
 class StreamFailure(Exception):  # noqa: N818
-    """The peer broke HTTP/2 in one stream; the others go on."""
+    """An HTTP/2 protocol violation by the peer that ends only one stream."""
 
     def __init__(self, stream_id: int, code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -89,7 +87,7 @@ class StreamFailure(Exception):  # noqa: N818
 
 
 class FrameReader:
-    """Cuts a connection's bytes into frames, holding at most one incomplete frame."""
+    """An incremental parser that splits received bytes into frames, buffering at most one partial frame."""
 
     __slots__ = ("_max_frame_size", "_rest")
 
@@ -99,7 +97,7 @@ class FrameReader:
 
     @property
     def pending(self) -> bool:
-        """Whether a frame has begun and is not complete."""
+        """Whether a partial frame is buffered."""
         return bool(self._rest)
 
     def frames(self, received: Buffer) -> Iterator[Frame]:
@@ -146,7 +144,7 @@ def rst_stream(stream_id: int, code: int) -> bytes:
 
 
 def window_update(stream_id: int, increment: int) -> bytes:
-    """Stream 0 is the connection."""
+    """Build a WINDOW_UPDATE frame for a stream, or for the connection if `stream_id` is 0."""
     return frame(WINDOW_UPDATE, 0, stream_id, _UINT32.pack(increment))
 
 
@@ -187,9 +185,9 @@ def without_padding(flags: int, payload: Buffer) -> Buffer:
 
 
 def header_block_fragment(flags: int, stream_id: int, payload: Buffer) -> tuple[Buffer, bool]:
-    """Return the header block part of a HEADERS frame and whether its priority names the stream itself.
+    """Return the header block fragment of a HEADERS frame, and whether the stream depends on itself.
 
-    Raises ConnectionFailure if the frame is too short for what its flags promise.
+    Raises ConnectionFailure if the frame is too short for its flags.
     """
     block = without_padding(flags, payload)
     if not flags & HAS_PRIORITY:
@@ -232,5 +230,5 @@ def header_text(value: str) -> bytes:
 
 
 def literal(name: str, value: str) -> bytes:
-    """Encode a header that enters no compression table, so that no state is shared with the peer."""
+    """Encode a header as an HPACK literal without indexing, so that no state is shared with the peer."""
     return b"\x00" + header_text(name) + header_text(value)

@@ -1,10 +1,8 @@
-"""The error with which the cluster refuses a metadata request.
+"""The error with which the cluster rejects a metadata request.
 
-A `MetadataError` has a gRPC status code, and a text that names the cause, the place and the next step. The
-codes are an enum of their own, because this layer does not know gRPC. Their names and numbers are those of
-the gRPC codes, so the API converts them by number.
-
-Tests: tests/core/metadata/test_metadata_validation.py.
+A `MetadataError` has a status code, and a text that names the cause, the affected object and the next step.
+The codes are a separate enum because this layer does not depend on gRPC. Their names and numbers equal those
+of gRPC, so the API converts them by number.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ import enum
 class MetadataCode(enum.Enum):
     """The gRPC status codes that a metadata request can end with."""
 
-    UNKNOWN = 2  # clients retry: a partition takes no messages at the moment
+    UNKNOWN = 2  # the partition temporarily accepts no messages, so clients retry
     INVALID_ARGUMENT = 3
     NOT_FOUND = 5
     ALREADY_EXISTS = 6
@@ -26,11 +24,11 @@ class MetadataCode(enum.Enum):
 
 
 class MetadataError(Exception):
-    """A refused metadata request. It has changed nothing, unless the text says otherwise.
+    """A rejected metadata request. It has changed nothing, unless the text says otherwise.
 
     Attributes:
-        code: the status code for the client.
-        text: the cause, the place and the next step.
+        code: The status code for the client.
+        text: The cause, the affected object and the next step.
     """
 
     def __init__(self, code: MetadataCode, text: str) -> None:

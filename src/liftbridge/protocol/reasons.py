@@ -1,15 +1,19 @@
-"""The machine-readable reasons of errors, and the one table that finds a reason in an error's text.
+"""The machine-readable reasons of errors, and the table that derives a reason from an error's text.
 
 A gRPC status code is too coarse to act on: FAILED_PRECONDITION may mean that another server leads the
-partition or that it is paused. So every failed call has a reason in the trailer `liftbridge-reason`, and
-every negative ack in its field `reasonCode`. An error without a more specific reason has the name of its
-code.
+partition or that it is paused. Every failed call therefore has a reason in the trailer `liftbridge-reason`,
+and every negative ack has one in its field `reasonCode`. An error without a more specific reason uses the
+name of its code.
 
-The original server and releases up to 0.3.0 send only a code and a text, and so do errors that one server
-relays from another. `reason_in_text` serves those. No other code classifies an error by its text.
+The original Go server and releases up to 0.3.0 send only a code and a text, and so do errors that one server
+relays from another. `reason_in_text` derives the reason for those. The client chooses exception classes and
+retries from the code and the reason alone. The command line does read error texts as well, to choose its
+advice and to extract the offsets from DATA_LOSS errors.
 
-Invariants: a reason is never renamed or given another meaning. Servers keep sending the phrases in the table,
-because released clients match them. Names and other input of users cannot affect the result.
+Invariants:
+- A reason is never renamed or given another meaning.
+- Servers keep sending the phrases in the table, because released clients match them.
+- Names and other user input cannot affect the derived reason.
 
 docs/reference/errors.md describes the reasons for users.
 """
@@ -23,11 +27,11 @@ from functools import lru_cache
 TRAILER = "liftbridge-reason"
 
 LED_ELSEWHERE = "Server not partition leader"
-"""The text of a NOT_LEADER error begins with this."""
+"""The phrase with which the text of every NOT_LEADER error begins."""
 
 
 class Reason(str, enum.Enum):
-    """Why a call or a message was refused. Members compare equal to their names, which are what is sent."""
+    """The reason why a call or message was rejected. Members equal their names, which are sent as strings."""
 
     STREAM_NOT_FOUND = "STREAM_NOT_FOUND"
     STREAM_DELETED = "STREAM_DELETED"
@@ -59,15 +63,15 @@ class Reason(str, enum.Enum):
         return self.name
 
 
-# The names of gRPC status codes and of PublishAsyncError codes with which a phrase counts.
+# The names of the gRPC and PublishAsyncError codes for which a phrase applies.
 _NOT_FOUND = ("NOT_FOUND",)
 _PRECONDITION = ("FAILED_PRECONDITION",)
 _EXHAUSTED = ("RESOURCE_EXHAUSTED",)
 _INVALID = ("INVALID_ARGUMENT", "BAD_REQUEST")
 _FAILED = ("UNKNOWN", "INTERNAL", "UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
 
-# The first row that matches counts. Each phrase has a space, so a stream name or a subject cannot contain it
-# even where a server does not quote them.
+# The first matching row wins. Each phrase contains a space, so a stream name or subject cannot imitate it
+# even where a server does not quote names.
 _PHRASES: tuple[tuple[Reason, tuple[str, ...], str], ...] = (
     (Reason.STREAM_DELETED, _NOT_FOUND, r"^(no such stream: |stream )'' was deleted"),
     (Reason.STREAM_NOT_FOUND, _NOT_FOUND, r"^no such stream|^(no such partition: )?there is no stream"),
@@ -104,10 +108,10 @@ _PHRASES: tuple[tuple[Reason, tuple[str, ...], str], ...] = (
 )
 _PATTERNS = tuple((reason, codes, re.compile(phrase, re.IGNORECASE)) for reason, codes, phrase in _PHRASES)
 
-# Servers quote what users have written, as `repr` does. An apostrophe inside a word begins no quotation. A
-# quotation may lack its end, because long texts are truncated.
+# Servers quote user input as `repr` does. An apostrophe inside a word does not start a quotation. The closing
+# quote may be missing, because long texts are truncated.
 _QUOTATION = re.compile(r"""(?<!\w)(?:'(?:[^'\\]|\\.?)*(?:'|$)|"(?:[^"\\]|\\.?)*(?:"|$))""", re.DOTALL)
-_LONGEST_TEXT = 4096
+_MAX_TEXT_LENGTH = 4096
 
 
 def without_quotations(text: str) -> str:
@@ -116,14 +120,14 @@ def without_quotations(text: str) -> str:
 
 
 def reason_in_text(code: str, text: str) -> str:
-    """Return the reason of an error that has only a code and a text; `code` itself if there is no better one.
+    """Derive the reason of an error from its code and text, falling back to `code` itself.
 
     `code` is the name of a gRPC status code or of a `PublishAsyncError.Code`.
     """
-    return _look_up(code, text[:_LONGEST_TEXT])
+    return _look_up(code, text[:_MAX_TEXT_LENGTH])
 
 
-@lru_cache(maxsize=256)  # a full disk refuses many messages with one text
+@lru_cache(maxsize=256)  # a full disk rejects many messages with the same text
 def _look_up(code: str, text: str) -> str:
     words = without_quotations(text)
     for reason, codes, pattern in _PATTERNS:

@@ -1,12 +1,10 @@
-"""The settings of a stream. Each is declared here once, as a field of `StreamSettings`.
+"""The settings of a stream, each declared once as a field of `StreamSettings`.
 
-The configuration of the server, the metadata, the API, the client, the command line and the console read the
-declarations. CONTRIBUTING.md tells how to add a setting.
+The server configuration, the metadata, the API, the client, the command line and the console all read these
+declarations. CONTRIBUTING.md explains how to add a setting.
 
-Invariant: the order decides which error a request with several invalid settings gets. It is also the order
-of the flags and of the output of `liftbridge stream`, where numbers come first, then switches, then words.
-
-Tests: tests/core/metadata/test_metadata_validation.py, tests/broker/api/test_stream_settings.py.
+Invariant: the order of the fields decides which error a request with several invalid settings gets. It is
+also the order of the flags and output of `liftbridge stream`, which list numbers, then switches, then words.
 """
 
 from __future__ import annotations
@@ -21,21 +19,21 @@ INT32_MAX = 2**31 - 1
 
 
 class Setting(NamedTuple):
-    """A setting of a stream.
+    """The declaration of one stream setting.
 
     Attributes:
-        field: its name in the metadata and in `internal.proto`. Names of times end in _ms.
-        kind: a size is in bytes. A switch is on or off.
-        label: what the console calls it.
-        help: explains its flag; empty if it has none.
-        hint: says in a form of the console what to write.
-        maximum: the greatest value that its type in the API can have. The least is 0.
-        unlimited: whether 0 means that there is no limit. Requests may also say -1.
-        zero: what 0 means, in the words of the console.
-        words: what a word may be, each with its meaning for people.
-        shortest: the shortest time in ns that a configuration may have without a unit, except 0.
-        level: the feature level that a server needs to know it.
-        fixed: whether it cannot be changed later.
+        field: The name in the metadata and in `internal.proto`. Names of durations end in `_ms`.
+        kind: The type of the value. A size is in bytes, a switch is a boolean, and a word is one of `words`.
+        label: The label in the console.
+        help: The help text of the command-line flag, or empty if there is no flag.
+        hint: The input hint in the console's forms.
+        maximum: The largest value that the API's type can hold. The minimum is 0.
+        unlimited: Whether 0 means no limit, in which case requests may also use -1.
+        zero: The text that the console shows for the value 0.
+        words: The allowed values of a word setting, each with a human-readable description.
+        shortest: The shortest nonzero duration, in ns, that may be configured without a unit.
+        level: The feature level that the setting requires.
+        fixed: Whether the setting cannot be changed after the stream is created.
     """
 
     field: str
@@ -46,32 +44,31 @@ class Setting(NamedTuple):
     maximum: int = INT64_MAX
     unlimited: bool = False
     zero: str = "no limit"
-    words: Mapping[str, str] = {}  # nobody writes into it
+    words: Mapping[str, str] = {}  # the shared default is never modified
     shortest: int = 0
     level: int = 0
     fixed: bool = False
 
     @property
     def name(self) -> str:
-        """Its name in the client and in `cluster.proto`. In flags it has dashes."""
+        """The name in the client and in `cluster.proto`. Flags use it with dashes."""
         return self.field.removesuffix("_ms")
 
     @property
     def request_field(self) -> str:
-        """Its name in `CreateStreamRequest`, such as `retentionMaxAge`."""
+        """The name in `CreateStreamRequest`, such as `retentionMaxAge`."""
         first, *others = self.name.split("_")
         return first + "".join(map(str.capitalize, others))
 
 
 def _setting(*about: Any, **more: Any) -> Any:
-    """Declare a setting with the attributes of `Setting`, apart from the first."""
+    """Declare a dataclass field as a setting. The arguments are those of `Setting`, without `field`."""
     return field(default=None, metadata={"setting": lambda name: Setting(name, *about, **more)})
 
 
 @dataclass(frozen=True, slots=True)
 class StreamSettings:
-    """The settings of a stream that override the server's. None means that the server's setting applies. 0
-    and False are settings."""
+    """A stream's overrides of the server's settings. Only None, not 0 or False, means no override."""
 
     retention_max_bytes: int | None = _setting(
         "size",
@@ -180,7 +177,7 @@ class StreamSettings:
     )
 
     def given(self) -> dict[str, Any]:
-        """The settings that are not None, by their names here."""
+        """Return the settings that are not None, by field name."""
         return {name: value for name in FIELDS if (value := getattr(self, name)) is not None}
 
 
@@ -208,4 +205,4 @@ FORM = (
     "optimistic_concurrency_control",
     "encryption",
 )
-"""The settings that the forms of the console have, the most used ones first."""
+"""The settings that the console's forms offer, the most common first."""

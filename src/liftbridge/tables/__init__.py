@@ -1,12 +1,11 @@
-"""Streams as tables without a server: from what `liftbridge backup` wrote, or from a data directory.
+"""Streams as tables without a server, read from a backup or from a data directory.
 
     import polars
     from liftbridge.tables import table
 
     orders = polars.DataFrame(table("orders", source="orders.backup", value="json"))
 
-docs/guides/tables.md shows the rest. This is a package of its own because the client imports no code of the
-server.
+See docs/guides/tables.md. This package is separate from the client because it imports server code.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import Literal
 
 from liftbridge.backup import is_url
 from liftbridge.client._subscribe.subscription import OnGap
-from liftbridge.client._tables.query import Query, Start
+from liftbridge.client._tables.query import TableQuery, TableStart
 from liftbridge.client._tables.table import Table, TableError
 from liftbridge.client.values import StopPosition
 
@@ -30,7 +29,7 @@ def table(
     *,
     source: str | os.PathLike[str],
     partitions: Iterable[int] | None = None,
-    start: Start = "earliest",
+    start: TableStart = "earliest",
     stop: StopPosition = "latest",
     subjects: Iterable[str] | None = None,
     keys: Iterable[bytes] | None = None,
@@ -42,33 +41,36 @@ def table(
     flat: bool = False,
     on_gap: OnGap | None = None,
 ) -> Table:
-    """As `Client.table`, for a stream in a backup or in the data directory of a server.
+    """Return a stream in a backup or a server's data directory as a table.
 
-    A backup is a file, `s3://bucket/path` for the newest one there, or `s3://bucket/path#7`. If `stop` is a
-    time, the backups around it are read.
+    The source is neither modified nor locked. An encrypted stream needs LIFTBRIDGE_ENCRYPTION_KEY. The
+    arguments other than `source` are those of `liftbridge.client.Client.table`.
 
-    Nothing in `source` is changed or locked. An encrypted stream needs LIFTBRIDGE_ENCRYPTION_KEY.
+    Args:
+        source: A backup file, a data directory, `s3://bucket/path` for the newest backup there, or
+            `s3://bucket/path#7` for a specific one. If `stop` is a time, the backups around it are read.
 
     Raises:
-        NotFoundError: the source has no such stream or partition.
-        TableError: the source cannot be read.
-        ValueError, TypeError: an argument makes no sense.
+        NotFoundError: The source has no such stream or partition.
+        TableError: The source cannot be read.
+        ValueError: An argument has an invalid value.
+        TypeError: An argument has the wrong type.
     """
-    query = Query.of(**{name: given for name, given in locals().items() if name != "source"})
+    query = TableQuery.of(**{name: given for name, given in locals().items() if name != "source"})
     return table_of_source(source, query)
 
 
-def table_of_source(source: str | os.PathLike[str], query: Query) -> Table:
-    """Choose the reader for a source. This blocks."""
+def table_of_source(source: str | os.PathLike[str], query: TableQuery) -> Table:
+    """Create a table with the reader that matches the kind of source. This blocks."""
     if is_url(source):
-        from liftbridge.tables.object_backup import ObjectBackup
+        from liftbridge.tables.object_backup import ObjectBackupSource
 
-        return Table(query, ObjectBackup(str(source), query))
+        return Table(query, ObjectBackupSource(str(source), query))
     path = Path(source).absolute()
     if path.is_dir():
-        from liftbridge.tables.directory import DataDirectory
+        from liftbridge.tables.directory import DataDirectorySource
 
-        return Table(query, DataDirectory(path, query))
-    from liftbridge.tables.backup import Backup
+        return Table(query, DataDirectorySource(path, query))
+    from liftbridge.tables.backup import BackupFileSource
 
-    return Table(query, Backup(path, query))
+    return Table(query, BackupFileSource(path, query))

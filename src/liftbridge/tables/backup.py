@@ -1,8 +1,8 @@
-"""A file of `liftbridge backup` as the source of a table.
+"""The table source that reads a file written by `liftbridge backup`.
 
-The file has no index, so a scan reads it from the beginning until it has all its partitions.
+The file has no index, so a scan reads it from the beginning until all its partitions are complete.
 
-Invariant: a file that was replaced since the table was made is an error, because it has other rows.
+Invariant: a file that was replaced after the table was created is an error, because its rows differ.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from typing import BinaryIO
 
 from liftbridge.backup.file_format import BackupFileError, check_complete, gap_text, read_blocks
 from liftbridge.client._subscribe.subscription import logger
-from liftbridge.client._tables.query import Query
-from liftbridge.client._tables.table import Piece, TableError
+from liftbridge.client._tables.query import TableQuery
+from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
 from liftbridge.native._table import Span, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
 
 
-class Backup:
-    """The `Source`. Raises NotFoundError and TableError."""
+class BackupFileSource:
+    """The `TableSource` for a backup file. Raises NotFoundError and TableError."""
 
-    def __init__(self, path: Path, query: Query) -> None:
+    def __init__(self, path: Path, query: TableQuery) -> None:
         self._path = path
         self._query = query
         self._identity: tuple[int, int, int] | None = None
@@ -69,7 +69,7 @@ class Backup:
         text = f"{self._path} has no stream {name!r}; it has {', '.join(others) or 'none'}"
         raise NotFoundError(StatusCode.NOT_FOUND, text)
 
-    def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query = self._query
         spans = {
             each: Span(query.first or 0, query.last, query.since, query.until) for each in self._partitions
@@ -79,26 +79,26 @@ class Backup:
             for block in read_blocks(file, str(self._path)):
                 frames, number = bytearray(), block.messages.partition
                 if block.messages.stream == query.stream and number in spans:
-                    frames = taken(block.messages, spans[number], self._path)
+                    frames = frames_in_span(block.messages, spans[number], self._path)
                 elif block.partition_end.stream == query.stream:
                     self._note_end(block.partition_end, spans)
                 for gap in block.end.gaps:
-                    if concerns(gap, query.stream, self._partitions):
+                    if gap_affects(gap, query.stream, self._partitions):
                         logger.warning("%s: %s", self._path, gap_text(gap))
-                yield Piece(number, frames, file.tell() / size)
+                yield MessageChunk(number, frames, file.tell() / size)
                 if enough is not None and number in enough:
                     spans.pop(number, None)
                 if all(span.done for span in spans.values()):
                     return
 
     def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, Span]) -> None:
-        """Forget a partition that is complete. Of others, the last block may tell why they are not."""
+        """Stop tracking a complete partition. For incomplete ones, read on: the last block may say why."""
         if end.partition in spans and spans[end.partition].next_offset >= end.next_offset:
             del spans[end.partition]
 
 
-def taken(messages: backup_pb2.Messages, span: Span, source: object) -> bytearray:
-    """Those messages of a block that belong to a span, as gRPC messages. Raises TableError."""
+def frames_in_span(messages: backup_pb2.Messages, span: Span, source: object) -> bytearray:
+    """Return the messages of a backup block that lie within `span`, as gRPC frames. Raises TableError."""
     try:
         return span.take(frames_of_backup(messages.SerializeToString()))[0]
     except ValueError as error:
@@ -106,7 +106,7 @@ def taken(messages: backup_pb2.Messages, span: Span, source: object) -> bytearra
         raise TableError(f"{source} is damaged at {where}: {error}; use another copy") from None
 
 
-def concerns(gap: backup_pb2.Gap, stream: str, partitions: Iterable[int]) -> bool:
-    """Whether a table of these partitions lacks rows for a gap."""
+def gap_affects(gap: backup_pb2.Gap, stream: str, partitions: Iterable[int]) -> bool:
+    """Return whether a gap in a backup removes rows from a table of these partitions."""
     ours = not gap.partitions or not set(gap.partitions).isdisjoint(partitions)
     return gap.stream == stream and ours and not gap.positions

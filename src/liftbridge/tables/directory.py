@@ -1,8 +1,8 @@
-"""The data directory of a server as the source of a table.
+"""The table source that reads a server's data directory.
 
-The metadata journal tells which directory a stream has. `partition_files.py` reads the logs in it.
+The metadata journal maps the stream's name to its directory, and `partition_files.py` reads the logs there.
 
-Invariant: nothing in the data directory is changed or locked, so a server may run on it.
+Invariant: nothing in the data directory is modified or locked, so a server may be running on it.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from pathlib import Path
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.metadata.journal_format import JournalError
 from liftbridge.broker.metadata.journal_recovery import Recovery
-from liftbridge.client._tables.query import Query
-from liftbridge.client._tables.table import Piece, TableError
+from liftbridge.client._tables.query import TableQuery
+from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
 from liftbridge.core.metadata import operations
@@ -32,15 +32,15 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.tables.partition_files import PartitionFiles
 
 
-class DataDirectory:
-    """The `Source`. Raises NotFoundError and TableError."""
+class DataDirectorySource:
+    """The `TableSource` for a data directory. Raises NotFoundError and TableError."""
 
-    def __init__(self, path: Path, query: Query) -> None:
+    def __init__(self, path: Path, query: TableQuery) -> None:
         self._query = query
         self._now = time.time_ns()  # a message that expires later stays in the table
         self._ranges: dict[PartitionFiles, range] = {}
-        with _explained(path):
-            directory, purged = _find(path, query.stream)
+        with _table_errors(path):
+            directory, purged = _find_stream(path, query.stream)
             self.partition_count = len(purged)
             for number in query.chosen(purged):
                 if not (directory / str(number)).is_dir():
@@ -53,23 +53,25 @@ class DataDirectory:
                 first = max(stored.start, purged[number], query.first or 0)
                 self._ranges[files] = range(first, min(stored.stop, query.last + 1))
 
-    def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query, total, before = self._query, sum(map(len, self._ranges.values())), 0
         for files, offsets in self._ranges.items():
             span = Span(offsets.start, offsets.stop - 1, query.since, query.until)
-            with _explained(files.directory):
+            with _table_errors(files.directory):
                 for found in files.read(span, self._now):
                     if isinstance(found, range):
                         yield Gap(query.stream, files.number, found.start, found.stop)
                     else:
-                        yield Piece(files.number, found, (before + span.next_offset - offsets.start) / total)
+                        yield MessageChunk(
+                            files.number, found, (before + span.next_offset - offsets.start) / total
+                        )
                     if enough is not None and files.number in enough:
                         break
             before += len(offsets)
 
 
 @contextmanager
-def _explained(path: Path) -> Iterator[None]:
+def _table_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -81,10 +83,10 @@ def _explained(path: Path) -> Iterator[None]:
         raise TableError(f"{path} cannot be read: {error}; `liftbridge log verify` checks it") from error
 
 
-def _find(path: Path, name: str) -> tuple[Path, dict[int, int]]:
-    """The directory of a stream, and for each partition the offset below which it was purged.
+def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int]]:
+    """Return a stream's directory, and for each partition the offset below which it was purged.
 
-    The name of that directory also names the stream, for a server that has lost its metadata.
+    `name` may also be the stream's UUID, which works even if the server has lost its metadata.
     """
     with suppress(ValueError, FileNotFoundError):
         directory = path / "streams" / str(uuid.UUID(name))
@@ -98,13 +100,13 @@ def _find(path: Path, name: str) -> tuple[Path, dict[int, int]]:
 
 
 def _streams(path: Path) -> Mapping[str, Stream]:
-    """The streams in the metadata journal of a data directory."""
+    """Return the streams in a data directory, by replaying its metadata journal."""
     advice = "name a data directory, or give the name of a directory in its `streams` as the stream"
     if not (path / METADATA_DIRECTORY).is_dir():
         raise TableError(f"{path} has no directory `{METADATA_DIRECTORY}`: {advice}")
     state = ClusterState()
     try:
-        # Recovery repairs what a crash has left, so it gets a copy.
+        # Recovery writes to the journal to repair crash damage, so run it on a copy.
         with tempfile.TemporaryDirectory() as copy:
             for file in (path / METADATA_DIRECTORY).iterdir():
                 with suppress(FileNotFoundError, IsADirectoryError):  # a running server replaces files
@@ -116,7 +118,7 @@ def _streams(path: Path) -> Mapping[str, Stream]:
         for entry in journal.entries:
             if entry.kind is EntryKind.COMMAND:
                 operation = operations.decode(entry.data)
-                with suppress(MetadataError):  # the server has refused it, too
+                with suppress(MetadataError):  # the server rejected this operation too
                     state.apply(entry.index, operation)
     except (JournalError, ValueError) as error:
         reason = str(error).replace(copy, str(path / METADATA_DIRECTORY))

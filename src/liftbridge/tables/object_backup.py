@@ -1,11 +1,9 @@
-"""A backup in object storage as the source of a table.
+"""The table source that reads a backup in object storage.
 
-The manifest has the offsets and times of all objects, so a scan fetches only those that it needs.
+The manifest lists the offsets and times of all objects, so a scan fetches only those that it needs.
 
-Invariant: all scans read the backup that was chosen when the table was made. Nothing is written, so
-`backup --keep` may delete it; that is an error of the scan.
-
-Tests: tests/cli/test_object_backups.py.
+Invariant: all scans read the backup that was chosen when the table was created. The table takes no lease, so
+`backup --keep` may delete that backup, which fails the scan.
 """
 
 from __future__ import annotations
@@ -18,19 +16,19 @@ from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.objects.reading import Reader, objects_until
 from liftbridge.backup.reporting import BackupError, Failure
 from liftbridge.client._subscribe.subscription import logger
-from liftbridge.client._tables.query import LATEST, Query
-from liftbridge.client._tables.table import Piece, TableError
+from liftbridge.client._tables.query import LATEST, TableQuery
+from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
 from liftbridge.native._table import Span
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.tables.backup import concerns, taken
+from liftbridge.tables.backup import frames_in_span, gap_affects
 
 
-class ObjectBackup:
-    """The `Source`. Raises NotFoundError and TableError."""
+class ObjectBackupSource:
+    """The `TableSource` for a backup in object storage. Raises NotFoundError and TableError."""
 
-    def __init__(self, url: str, query: Query) -> None:
+    def __init__(self, url: str, query: TableQuery) -> None:
         self._query = query
         with _table_errors():
             self._reader = Reader(url, lambda text: logger.warning("%s", text))
@@ -45,10 +43,10 @@ class ObjectBackup:
         stored = manifest.partitions.get(query.stream, {})
         self._partitions = [stored[number] for number in numbers if number in stored]
         for gap in manifest.gaps:
-            if concerns(gap, query.stream, numbers):
+            if gap_affects(gap, query.stream, numbers):
                 logger.warning("%s: %s", store, gap_text(gap))
 
-    def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query = self._query
         wanted = [(each, self._objects(each)) for each in self._partitions]
         total, done = sum(len(objects) for _, objects in wanted), 0
@@ -61,7 +59,9 @@ class ObjectBackup:
                 for blocks in self._reader.contents(self._manifest, partition, objects):
                     done += 1
                     for block in blocks:
-                        yield Piece(number, taken(block.messages, span, self._reader.store), done / total)
+                        yield MessageChunk(
+                            number, frames_in_span(block.messages, span, self._reader.store), done / total
+                        )
                     if enough is not None and number in enough:
                         break
 

@@ -1,10 +1,10 @@
-"""Reads the log of a partition for a table, with the C core of the server and without changing a file.
+"""Read-only access to a partition's segment files, for tables.
 
-Opening a `Log` would recover it, and that writes. A running server may remove and replace files meanwhile, so
-they are listed again when one is gone.
+Opening a `Log` would run recovery, which writes, so this module uses the native `Segment` directly. A running
+server may remove or replace files meanwhile, so the directory is listed again when one disappears.
 
-Invariant: offsets are left out only if compaction or expiry has removed their messages. Those that retention
-has removed are reported, and damage is an error.
+Invariant: offsets are silently omitted only if compaction or expiry removed their messages. Offsets removed
+by retention are reported, and damage is an error.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from liftbridge.log.segments import scan_through, scan_to
 from liftbridge.log.start_note import read_start
 from liftbridge.native._table import Span
 
-_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
+_SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
 
 
 class PartitionFiles:
@@ -43,16 +43,16 @@ class PartitionFiles:
         self._stream_id = uuid.UUID(directory.parent.name)
 
     def offsets(self) -> range:
-        """The offsets that the log has now."""
+        """Return the current offset range of the log."""
         while files := self._listed():
             last = max(files)
-            with suppress(_GoneError):
+            with suppress(_SegmentRemovedError):
                 segment = self._open(files[last], last, None)
                 return range(self._start(files), last if segment is None else segment.next_offset)
         raise LogError("it has no segment")
 
     def read(self, span: Span, now: int) -> Iterator[bytearray | range]:
-        """Yield the messages of a span that have not expired at `now`, and the offsets that are gone."""
+        """Yield the messages in `span` that have not expired at `now`, and the ranges of removed offsets."""
         while not span.done:
             files = self._listed()
             if not files:
@@ -63,7 +63,7 @@ class PartitionFiles:
             at = bisect_right(bases, span.next_offset) - 1
             if at < 0 and not span.done:
                 raise LogError(f"the segment with offset {span.next_offset} is missing")
-            with suppress(_GoneError):
+            with suppress(_SegmentRemovedError):
                 for base, following in zip(bases[at:], [*bases[at + 1 :], None], strict=True):
                     if span.done:
                         return
@@ -74,8 +74,11 @@ class PartitionFiles:
                         raise LogError(f"its messages from offset {span.next_offset} on are missing")
 
     def _listed(self) -> dict[int, Path]:
-        """The segments by their first offset. A `.swap` file of a compaction replaces those of its range."""
-        names = sorted(each.name for each in self.directory.iterdir() if _NAME.fullmatch(each.name))
+        """Return the segment files by base offset.
+
+        A compaction's `.swap` file replaces those in its range.
+        """
+        names = sorted(each.name for each in self.directory.iterdir() if _SEGMENT_NAME.fullmatch(each.name))
         files = {int(name[:20]): self.directory / name for name in names if name.endswith(".log")}
         for path in [self.directory / name for name in names if name.endswith(".swap")]:
             try:
@@ -95,13 +98,16 @@ class PartitionFiles:
         return min(files) if noted is None else noted
 
     def _open(self, path: Path, base: int, following: int | None) -> Segment | None:
-        """Open a segment. `following` is where the next one begins. None for a last file without content."""
+        """Open a segment, given the next one's base offset.
+
+        Return None for a last file that is still empty.
+        """
         try:
             file = path.open("rb", buffering=0)
         except FileNotFoundError:
             if path.is_symlink():
                 raise
-            raise _GoneError from None
+            raise _SegmentRemovedError from None
         with file:
             block = file.read(SEGMENT_HEADER_BYTES)
             header = SegmentHeader.decode(block)
@@ -120,7 +126,7 @@ class PartitionFiles:
                     *(path, segment.next_offset - 1, reason),
                 )
             return segment
-        # The index of a segment that compaction has replaced is about another file.
+        # The index file of a compacted segment may still describe the file that it replaced.
         summary = None if header.end_offset >= 0 else read_summary(path.with_suffix(INDEX_SUFFIX), *ours)
         if summary is None or summary.next_offset != following or not load_index(segment, summary):
             scan_to(segment, segment.size, max(following, header.end_offset))
@@ -136,12 +142,12 @@ class PartitionFiles:
         return BatchCodec(self._stream_id, self.number, data_key=data_key)
 
 
-class _GoneError(Exception):
-    """A running server has removed a file since it was listed."""
+class _SegmentRemovedError(Exception):
+    """A running server removed a segment file after it was listed."""
 
 
 def _read_segment(segment: Segment, span: Span, now: int) -> Iterator[bytearray]:
-    # A search for a time would pass over damage.
+    # Search by time only in an undamaged segment, since the search would skip damage unnoticed.
     if span.since != EARLIEST and not segment.holes:
         found = segment.offset_at_or_after(span.since)
         span.skip_to(segment.next_offset if found < 0 else found)

@@ -1,6 +1,7 @@
-"""A real server for tests; `pytest_liftbridge` makes it the pytest fixture `liftbridge`.
+"""A real Liftbridge server for the tests of applications.
 
-`server` starts it, `fixture` has what a test uses. docs/guides/client.md shows both.
+The pytest plugin offers it as the fixture `liftbridge`. With other test frameworks, start a `Server` and wrap
+each test in `fresh`. See docs/guides/client.md.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ __all__ = ["AsyncHelpers", "Liftbridge", "Server", "fresh"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import the helpers when they are used. They need the client, which loads while the server starts."""
+    """Import the helpers on first use, so that the client can load while the server is starting."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from liftbridge.testing import fixture

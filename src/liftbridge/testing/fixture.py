@@ -1,6 +1,6 @@
-"""What a test gets as the fixture `liftbridge`: addresses, a client, and helpers to publish and to wait.
+"""The value of the fixture `liftbridge`: addresses, a client, and helpers to publish and wait for messages.
 
-Invariant: a test finds no stream of an earlier test. Streams of fixtures with a wider scope stay.
+Invariant: a test sees no streams of earlier tests, except those created by fixtures with a wider scope.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from liftbridge.client.sync import Ack, Client, Message, Outgoing
 from liftbridge.testing import workers
 from liftbridge.testing.server import Server
 
-_POLL_SECONDS = 0.01
-_SHOWN = 10  # messages in an error
+_POLL_INTERVAL = 0.01
+_MAX_LISTED_MESSAGES = 10  # messages to list in an assertion error
 
 
 @contextmanager
 def fresh(server: Server, client: Client) -> Iterator[Liftbridge]:
-    """What one test gets. Streams that are created in the block are deleted at its end."""
+    """Provide the helpers for one test, and afterwards delete the streams that were created in the block."""
     before = run_with(client, _streams)
     try:
         yield Liftbridge(server, client)
@@ -34,12 +34,12 @@ def fresh(server: Server, client: Client) -> Iterator[Liftbridge]:
 
 
 class Liftbridge:
-    """The fixture `liftbridge`: a server without streams.
+    """The fixture `liftbridge`: a running server without streams, and helpers to use it.
 
     Attributes:
-        address: host and port, for clients and for the program under test.
-        nats_url: for NATS clients.
-        client: a `liftbridge.client.sync.Client` that is connected.
+        address: The server's host:port, for clients and the program under test.
+        nats_url: The URL of the server's NATS, for NATS clients.
+        client: A connected `liftbridge.client.sync.Client`.
         aio: `publish` and `wait_for` for `async def` tests, on Trio or asyncio.
     """
 
@@ -50,7 +50,7 @@ class Liftbridge:
         self.aio = AsyncHelpers(self)
 
     def publish(self, stream: str, *messages: bytes | Outgoing) -> list[Ack]:
-        """Publish messages in this order and wait for their acks. Creates the stream if there is none."""
+        """Publish messages in order and return their acks, creating the stream if it does not exist."""
         return run_with(self.client, _publish, stream, messages)
 
     def wait_for(
@@ -61,16 +61,15 @@ class Liftbridge:
         where: Callable[[Message], bool] = lambda message: True,
         timeout: float = 5.0,
     ) -> list[Message]:
-        """Wait until a stream has so many messages, and return the first ones in the order of their times.
+        """Wait until a stream has `count` messages, and return them in timestamp order.
 
         Args:
-            stream: its name. It may be created during the wait.
-            count: how many messages.
-            where: only messages for which this is true count.
-            timeout: in seconds.
+            stream: The name of the stream, which may be created during the wait.
+            where: A predicate that selects the messages to count.
+            timeout: Seconds to wait.
 
         Raises:
-            AssertionError: they did not come in time. The text shows what came.
+            AssertionError: Too few messages arrived in time. The error lists those that did.
         """
         return run_with(self.client, _wait_for, stream, count, where, timeout)
 
@@ -96,7 +95,7 @@ class AsyncHelpers:
         self._liftbridge = liftbridge
 
     async def publish(self, stream: str, *messages: bytes | Outgoing) -> list[Ack]:
-        """As `Liftbridge.publish`."""
+        """Publish messages and return their acks, like `Liftbridge.publish`."""
         work = partial(self._liftbridge.publish, stream, *messages)
         return await anyio.to_thread.run_sync(work, abandon_on_cancel=True)
 
@@ -106,9 +105,9 @@ class AsyncHelpers:
         count: int = 1,
         *,
         where: Callable[[Message], bool] = lambda message: True,
-        timeout: float = 5.0,  # noqa: ASYNC109 - the same as without `await`
+        timeout: float = 5.0,  # noqa: ASYNC109 - mirrors the synchronous method
     ) -> list[Message]:
-        """As `Liftbridge.wait_for`."""
+        """Wait until a stream has `count` messages and return them, like `Liftbridge.wait_for`."""
         work = partial(self._liftbridge.wait_for, stream, count, where=where, timeout=timeout)
         return await anyio.to_thread.run_sync(work, abandon_on_cancel=True)
 
@@ -124,13 +123,13 @@ async def _delete_streams(client: AsyncClient, kept: frozenset[str]) -> None:
 
     async with anyio.create_task_group() as tasks:
         for name in await _streams(client) - kept:
-            if not name.startswith("__"):  # those are the server's own
+            if not name.startswith("__"):  # internal streams of the server
                 tasks.start_soon(delete, name)
 
 
 async def _publish(client: AsyncClient, stream: str, messages: Collection[bytes | Outgoing]) -> list[Ack]:
     if stream not in (await client.metadata([stream])).streams:
-        with suppress(StreamExistsError):  # the program under test was faster
+        with suppress(StreamExistsError):  # the program under test created it first
             await client.create_stream(stream)
     async with client.publisher(stream) as publisher:
         futures = await publisher.send_batch(messages)
@@ -142,14 +141,14 @@ async def _wait_for(
     stream: str,
     count: int,
     where: Callable[[Message], bool],
-    timeout: float,  # noqa: ASYNC109 - its end is an error that shows what came
+    timeout: float,  # noqa: ASYNC109 - a timeout must report the messages that arrived
 ) -> list[Message]:
     found: list[Message] = []
     others: list[Message] = []
     exists = False
     with anyio.move_on_after(timeout):
         while not (info := (await client.metadata([stream])).streams.get(stream)):  # noqa: ASYNC110
-            await anyio.sleep(_POLL_SECONDS)
+            await anyio.sleep(_POLL_INTERVAL)
         exists = True
         async with anyio.create_task_group() as tasks:
 
@@ -166,13 +165,13 @@ async def _wait_for(
         return sorted(found[:count], key=lambda message: message.timestamp)
     if not exists:
         raise AssertionError(f"there is no stream {stream!r} after {timeout:g} s")
-    came = f"stream {stream!r} has {len(found)} of {count} messages after {timeout:g} s"
-    raise AssertionError(came + _listed(found) + (" and others" + _listed(others) if others else ""))
+    summary = f"stream {stream!r} has {len(found)} of {count} messages after {timeout:g} s"
+    raise AssertionError(summary + _listed(found) + (" and others" + _listed(others) if others else ""))
 
 
 def _listed(messages: list[Message]) -> str:
-    """The newest of these messages, for an error."""
+    """Format the last few messages for an assertion error."""
     shown = [
         f"{message.key!r}: {message.value!r}" if message.key else repr(message.value) for message in messages
     ]
-    return "".join(f"\n  {each}" for each in shown[-_SHOWN:])
+    return "".join(f"\n  {each}" for each in shown[-_MAX_LISTED_MESSAGES:])

@@ -1,9 +1,8 @@
-"""Starts a Liftbridge server, with a NATS server of its own, for the time of a test run.
+"""A Liftbridge server process with embedded NATS, for the duration of a test run.
 
 Invariants:
-
-- It listens on this machine only, on ports that the system chooses.
-- It ends with the process that has started it, even if that process is killed.
+- The server listens only on loopback, on ports that the operating system chooses.
+- The server exits with the process that started it, even if that process is killed.
 """
 
 from __future__ import annotations
@@ -21,29 +20,30 @@ from typing import Any
 from liftbridge.util.launcher import COMMAND, Readiness
 from liftbridge.util.processes import OWN_GROUP, guarded
 
-_START_SECONDS = 60.0
-_STOP_SECONDS = 10.0
+_START_TIMEOUT = 60.0
+_STOP_TIMEOUT = 10.0
 _CONFIG = {
     "listen": "127.0.0.1:0",
     "clustering.raft.bootstrap.seed": True,
     "cursors.stream.partitions": 1,  # for consumer groups
     "streams.replication.factor.cap": 1,  # applications ask for the replicas that they need in production
-    "streams.sync.policy": "never",  # no test outlives a loss of power
+    "streams.sync.policy": "never",  # tests do not need to survive a power loss
 }
-# Variables that are not for this server: settings of others, and what would measure it with the tests.
-_WITHHELD = ("COV_", "COVERAGE_", "LIFTBRIDGE_", "PYTHONDEVMODE", "PYTHONWARNINGS")
+# Prefixes of environment variables not to inherit: settings meant for other servers, and instrumentation of
+# the test process.
+_EXCLUDED_VARIABLES = ("COV_", "COVERAGE_", "LIFTBRIDGE_", "PYTHONDEVMODE", "PYTHONWARNINGS")
 
 
 class Server:
-    """A server, for use by `with`.
+    """A Liftbridge server process that runs during a `with` block.
 
     Args:
-        directory: an empty one for its files, which is removed at the end.
-        config: settings by the keys of the configuration file, on top of those for tests.
+        directory: An empty directory for the server's files, which is removed at the end.
+        config: Configuration keys and values that override the defaults for tests.
 
     Attributes:
-        address: host and port for clients.
-        nats_url: for NATS clients.
+        address: The server's host:port, for clients.
+        nats_url: The URL of the embedded NATS server, for NATS clients.
     """
 
     address: str
@@ -74,7 +74,9 @@ class Server:
 
     def _start(self) -> None:
         log = self._directory / "server.log"
-        inherited = {name: text for name, text in os.environ.items() if not name.startswith(_WITHHELD)}
+        inherited = {
+            name: text for name, text in os.environ.items() if not name.startswith(_EXCLUDED_VARIABLES)
+        }
         with log.open("wb") as output:
             self._process = subprocess.Popen(
                 guarded(self._command()),
@@ -85,12 +87,13 @@ class Server:
                 env=inherited | self._readiness.environment,
                 **OWN_GROUP,
             )
-        # Tests use it next. Loading it takes a good part of the time that the server needs to start.
+        # Import the client now, while the server is starting, because tests need it next and it
+        # is slow to load.
         import_module("liftbridge.testing.fixture")
-        ready = self._readiness.wait(self._process.poll, _START_SECONDS)
+        ready = self._readiness.wait(self._process.poll, _START_TIMEOUT)
         if ready is None:
-            said = log.read_text(errors="replace")
-            raise RuntimeError(f"the Liftbridge server for tests does not start; it said:\n{said}")
+            logged = log.read_text(errors="replace")
+            raise RuntimeError(f"the Liftbridge server for tests does not start; its output:\n{logged}")
         self.address, self.nats_url = f"{ready.host}:{ready.port}", ready.nats[0]
 
     def _command(self) -> list[str]:
@@ -105,12 +108,12 @@ class Server:
         if self._process is not None:
             self._process.terminate()
             try:
-                self._process.wait(_STOP_SECONDS)
+                self._process.wait(_STOP_TIMEOUT)
             except subprocess.TimeoutExpired:
                 self._process.kill()
                 self._process.wait()
             assert self._process.stdin is not None
             with suppress(BrokenPipeError), self._process.stdin as guard:
-                guard.write(b"ended\n")  # or the guard would kill whoever has the process id next
+                guard.write(b"ended\n")  # otherwise the watchdog might kill a process that reuses the pid
         self._readiness.close()
         shutil.rmtree(self._directory, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Runs the worker of an application beside a test, and stops it as a service manager would."""
+"""Running an application's worker in a thread during a test, and stopping it as if by SIGTERM."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
             result = main()
             if inspect.iscoroutine(result):
                 asyncio.run(_cancel_on_sigterm(result))
-        except BaseException as error:  # raised in the thread of the test
+        except BaseException as error:  # re-raised in the test's thread
             errors.append(error)
 
     thread = threading.Thread(target=run, name="worker", daemon=True)
@@ -35,7 +35,7 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
             thread.join(timeout)
         finally:
             SIGTERM.received = False
-        # Also after a failure of the block, which often is only the consequence.
+        # Raise the worker's error even if the block failed, since it is often the root cause.
         if errors:
             raise errors[0]
         if thread.is_alive():
@@ -46,7 +46,7 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
 
 
 async def _cancel_on_sigterm(main: Coroutine[Any, Any, object]) -> None:
-    """Cancel once, as Ctrl-C does, so that `finally` blocks can still await their cleanup."""
+    """Run `main` and cancel it once on SIGTERM, so that `finally` blocks can still await their cleanup."""
     task = asyncio.ensure_future(main)
     sigterm = asyncio.ensure_future(SIGTERM.wait())
     await asyncio.wait([task, sigterm], return_when=asyncio.FIRST_COMPLETED)

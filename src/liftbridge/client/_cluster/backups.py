@@ -1,9 +1,7 @@
-"""The calls of `client.cluster` with which `liftbridge backup` and `liftbridge restore` work.
+"""The methods of `client.cluster` that `liftbridge backup` and `liftbridge restore` use.
 
-A program that copies streams can use them, too. Messages are read by a subscription, and stored with the
-offsets that they had.
-
-Tests: tests/cli/test_cli_backup.py.
+Other programs can use them to copy streams: read the messages with a subscription, and restore them at
+their original offsets.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from liftbridge.client._cluster.calls import SERVICE, OperatorCalls, value_of
+from liftbridge.client._cluster.calls import SERVICE, ClusterMethodsBase, dataclass_of
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.proto import cluster_pb2
@@ -20,7 +18,7 @@ from liftbridge.proto import cluster_pb2
 
 @dataclass(frozen=True, slots=True)
 class StreamCursor:
-    """A stored position in a stream. Those of consumer groups have the id `__group:<group>`."""
+    """A stored position in a stream. The cursors of consumer groups have the id `__group:<group>`."""
 
     cursor_id: str
     partition: int
@@ -29,40 +27,40 @@ class StreamCursor:
 
 @dataclass(frozen=True, slots=True)
 class StreamExport:
-    """What a stream has beside its messages."""
+    """A stream's definition and one page of its state, as `Cluster.export_stream` returns them."""
 
     definition: bytes
-    """An encoded `CreateStreamRequest` that would create it."""
+    """An encoded `CreateStreamRequest` that recreates the stream."""
     readonly: tuple[int, ...]
     """Partitions that are read-only."""
     cursors: tuple[StreamCursor, ...]
-    """Some of its cursors."""
+    """One page of the stream's cursors."""
     last: bytes
-    """For the call that returns more cursors. Empty when there are no more."""
+    """The token to pass as `after` for the next page, or empty on the last page."""
     problem: str = ""
-    """Why some cursors or queues are missing here."""
+    """Why some cursors or queues could not be exported, or empty."""
     description: bytes = b""
-    """With `all_state`: an encoded `Stream` of proto/backup.proto. Empty if the server is too old for
-    that."""
+    """With `all_state`, an encoded `Stream` of proto/backup.proto. Empty if the server is too old."""
     state: tuple[bytes, ...] = ()
-    """With a `description`, instead of `cursors`: some encoded `State` items of proto/backup.proto."""
+    """One page of encoded `State` items of proto/backup.proto. With a `description`,
+    it replaces `cursors`."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """How a cluster would restore a stream."""
+    """The way in which a cluster would restore a stream."""
 
     definition: bytes
-    """For `begin_restore`."""
+    """The definition to pass to `begin_restore`."""
     replication_factor: int
-    """Lower than wanted if there are not so many servers."""
+    """The replication factor, which is lower than requested if the cluster has too few servers."""
     max_request_bytes: int
     queues_refusal: str
-    """Why the cluster cannot take work queues now. Empty if it can."""
+    """Why the cluster cannot restore work queues now, or empty if it can."""
 
 
-class BackupCalls(OperatorCalls):
-    """The calls of `client.cluster` for backups."""
+class BackupMethods(ClusterMethodsBase):
+    """The backup and restore methods of `Cluster`."""
 
     async def export_stream(
         self,
@@ -73,24 +71,23 @@ class BackupCalls(OperatorCalls):
         all_state: bool = False,
         timeout: float | None = None,
     ) -> StreamExport:
-        """Ask how a stream was created, and for its cursors, some thousands at a time.
+        """Fetch a stream's definition and one page of its cursors, which holds a few thousand.
 
         Args:
-            name: the stream.
-            after: `StreamExport.last` of the answer before, for more cursors.
-            partial: whether `StreamExport.problem` says that some cursors cannot be read, instead of an
-                error. Earlier servers raise it all the same.
-            all_state: ask for the description and every kind of state, and not only for cursors.
+            after: `StreamExport.last` of the previous page.
+            partial: Report unreadable cursors in `StreamExport.problem` instead of raising an error. Older
+                servers raise the error anyway.
+            all_state: Export the stream's description and all kinds of state, not only its cursors.
 
         Raises:
-            NotFoundError: there is no such stream.
+            NotFoundError: The stream does not exist.
         """
         request = cluster_pb2.ExportStreamRequest(
             stream=name, after=after, partial=partial, all_state=all_state
         )
         found = await self._call("ExportStream", request, timeout)
         cursors = tuple(StreamCursor(each.cursor_id, each.partition, each.offset) for each in found.cursors)
-        return value_of(StreamExport, found, cursors=cursors)
+        return dataclass_of(StreamExport, found, cursors=cursors)
 
     async def plan_restore(
         self,
@@ -102,17 +99,18 @@ class BackupCalls(OperatorCalls):
         has_queues: bool = False,
         timeout: float | None = None,
     ) -> RestorePlan:
-        """Run the checks of a restore, except whether the name is free. This changes nothing.
+        """Check whether a stream can be restored, without changing anything or checking that its
+        name is free.
 
         Args:
-            name: of the new stream.
-            description: as in `StreamExport`.
-            settings: as in `create_stream`. They replace those of the description.
-            has_cursors: whether `restore_state` will get cursors.
-            has_queues: whether it will get work queues.
+            name: The name of the new stream.
+            description: `StreamExport.description` of the original stream.
+            settings: Settings as in `create_stream`, which override those in the description.
+            has_cursors: Whether the restore will include cursors.
+            has_queues: Whether the restore will include work queues.
 
         Raises:
-            RpcError: the restore would be refused for this reason.
+            RpcError: The error with which the restore would be rejected.
         """
         request = cluster_pb2.PlanRestoreRequest(
             stream=name,
@@ -121,7 +119,7 @@ class BackupCalls(OperatorCalls):
             has_cursors=has_cursors,
             has_queues=has_queues,
         )
-        return value_of(RestorePlan, await self._call("PlanRestore", request, timeout))
+        return dataclass_of(RestorePlan, await self._call("PlanRestore", request, timeout))
 
     async def restore_state(
         self,
@@ -132,7 +130,7 @@ class BackupCalls(OperatorCalls):
         created: int = 0,
         timeout: float | None = None,
     ) -> None:
-        """Store items of `StreamExport.state` in a stream whose restore has not ended. This may be repeated.
+        """Store items of `StreamExport.state` in a stream that is being restored. This is idempotent.
 
         The other arguments are those of `restore_messages`.
         """
@@ -144,19 +142,21 @@ class BackupCalls(OperatorCalls):
     async def begin_restore(
         self, definition: bytes, *, restore_id: bytes = b"", timeout: float | None = None
     ) -> int:
-        """Create an empty, read-only stream for the messages of a backup. `Client.set_readonly` ends the
-        restore, with which at least one partition has to become writable once.
+        """Create an empty, read-only stream to restore messages into.
+
+        To end the restore, make at least one partition writable with `Client.set_readonly`.
 
         Args:
-            definition: an encoded `CreateStreamRequest`.
-            restore_id: 16 random bytes. With them, the stream replaces one whose restore has not ended, and
-                `restore_messages` with the same bytes never stores into the stream of a later restore.
+            definition: An encoded `CreateStreamRequest`.
+            restore_id: 16 random bytes that identify this restore. With an id, the new stream
+                replaces one whose restore is unfinished, and `restore_messages` never writes into
+                a later restore's stream.
 
         Returns:
-            The replication factor, which is lower than wanted if there are not so many servers.
+            The replication factor, which is lower than requested if the cluster has too few servers.
 
         Raises:
-            StreamExistsError: a stream of that name exists.
+            StreamExistsError: A stream of that name exists.
         """
         request = cluster_pb2.BeginRestoreRequest(definition=definition, restore_id=restore_id)
         response = await self._call("BeginRestore", request, timeout)
@@ -174,15 +174,14 @@ class BackupCalls(OperatorCalls):
         created: int = 0,
         timeout: float | None = None,
     ) -> int:
-        """Store messages at their offsets, and wait until they are committed. This may be repeated.
+        """Store messages at their original offsets, and wait until they are committed. This is idempotent.
 
         Args:
-            stream: a stream that `begin_restore` has created.
-            partition: its number.
-            messages: encoded `Message`s in the order of their offsets.
-            next_offset: where the partition continues behind them, if not behind the last one.
-            restore_id: what `begin_restore` got.
-            created: the `creation_timestamp` of the stream after that. Older servers ignore the id there.
+            stream: A stream created by `begin_restore`.
+            messages: Encoded `Message`s in offset order.
+            next_offset: The partition's next offset, if it does not directly follow the last message.
+            restore_id: The id that was passed to `begin_restore`.
+            created: The new stream's `creation_timestamp`, for older servers that ignore `restore_id`.
 
         Returns:
             The next offset of the partition.

@@ -1,4 +1,4 @@
-"""What all parts of `client.cluster` share: the call to the service for operators, and `Problem`."""
+"""The base class and conversion helpers that all method groups of `client.cluster` share."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ SERVICE = "/liftbridge.cluster.Cluster/"
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A reason why a server or a partition does not work fully."""
+    """A reason why a server or partition is not fully working."""
 
     cause: str
-    """A name for programs, such as `disk_full`. Later versions may add names."""
+    """A machine-readable name, such as `disk_full`. Later versions may add names."""
     reason: str
-    """An explanation for people."""
+    """A human-readable explanation."""
     advice: str = ""
-    """What the operator should do; empty if the problem ends by itself."""
+    """What the operator should do, or empty if the problem resolves itself."""
     stores: bool = False
     """Whether messages are still stored."""
     reads: bool = False
@@ -38,8 +38,8 @@ class Problem:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
 
 
-def value_of(kind: type[T], message: Any, **translated: Any) -> T:
-    """Make a dataclass of a message. Fields have the same names in both, except for those `translated`."""
+def dataclass_of(kind: type[T], message: Any, **translated: Any) -> T:
+    """Convert a protobuf message to a dataclass by field name. `translated` overrides individual fields."""
     same = {each.name for each in fields(kind)} - translated.keys()  # type: ignore[arg-type]
     values = {name: getattr(message, name) for name in same}
     lists = {name: tuple(value) for name, value in values.items() if isinstance(value, MutableSequence)}
@@ -47,11 +47,11 @@ def value_of(kind: type[T], message: Any, **translated: Any) -> T:
 
 
 def problems_of(found: Any) -> tuple[Problem, ...]:
-    return tuple(value_of(Problem, problem) for problem in found.problems)
+    return tuple(dataclass_of(Problem, problem) for problem in found.problems)
 
 
-class OperatorCalls:
-    """Makes the calls of one client."""
+class ClusterMethodsBase:
+    """The base of the mixins that make up `Cluster`."""
 
     def __init__(self, router: Router, options: Options) -> None:
         self._router = router

@@ -1,9 +1,9 @@
-"""The operator API `client.cluster`, which returns typed values.
+"""The operator API `client.cluster`, with its methods for servers and replica placement.
 
-Any server takes these calls, because it forwards requests to the controller. Calls can be repeated after a
-fault, because they describe the desired result and not a change: draining a drained server does nothing.
+Any server accepts these calls and forwards them to the controller. They are safe to retry because they
+describe the desired result instead of a change: draining a drained server does nothing.
 
-The original server does not have this service (`proto/cluster.proto`): calls to it raise `UnsupportedError`.
+The original Go server lacks this service (`proto/cluster.proto`), so calls to it raise `UnsupportedError`.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from liftbridge.client._cluster.backups import BackupCalls
-from liftbridge.client._cluster.calls import Problem, problems_of, value_of
-from liftbridge.client._cluster.erasures import ErasureCalls
-from liftbridge.client._cluster.history import HistoryCalls
-from liftbridge.client._cluster.mirrors import MirrorCalls
-from liftbridge.client._cluster.queues import QueueCalls
-from liftbridge.client._cluster.streams import StreamCalls
-from liftbridge.client._cluster.upgrades import UpgradeCalls, UpgradeStatus, upgrade_status_of
+from liftbridge.client._cluster.backups import BackupMethods
+from liftbridge.client._cluster.calls import Problem, dataclass_of, problems_of
+from liftbridge.client._cluster.erasures import ErasureMethods
+from liftbridge.client._cluster.history import HistoryMethods
+from liftbridge.client._cluster.mirrors import MirrorMethods
+from liftbridge.client._cluster.queues import QueueAdminMethods
+from liftbridge.client._cluster.streams import StreamMethods
+from liftbridge.client._cluster.upgrades import UpgradeMethods, UpgradeStatus, upgrade_status_of
 from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.client.errors import NotFoundError
 from liftbridge.proto import cluster_pb2
@@ -30,12 +30,12 @@ class BrokerState(enum.Enum):
     """The state of a server in the cluster."""
 
     FENCED = "fenced"
-    """It sends no heartbeats or has not caught up yet. It leads nothing and does not count as in sync."""
+    """The server sends no heartbeats or is still catching up. It leads nothing and is not in sync."""
     ACTIVE = "active"
     DRAINING = "draining"
-    """It leads only partitions that no other server can lead."""
+    """The server leads only partitions that no other server can lead."""
     REMOVING = "removing"
-    """Its replicas are moving to other servers; then its registration ends."""
+    """The server's replicas are moving to other servers, after which it is unregistered."""
     UNKNOWN = "unknown"
     """A state that this version of the client does not know."""
 
@@ -50,17 +50,17 @@ _STATES = {
 
 @dataclass(frozen=True, slots=True)
 class ReachedQuota:
-    """A client or a stream that is above a quota of a server."""
+    """A client or stream that exceeds a server's quota."""
 
     quota: str
-    """The key of the configuration."""
+    """The configuration key of the quota."""
     limit: int
-    """Per second."""
+    """The allowed amount per second."""
     client: str
-    """Its login, or its address. Empty for the quota of a stream."""
+    """The client's login or address, or empty for a stream quota."""
     stream: str
     from_nats: int
-    """Bytes per second that come directly from NATS, and are not slowed down. 0 for calls that are."""
+    """Bytes per second that arrive directly from NATS and cannot be throttled, or 0 for throttled calls."""
 
     def __str__(self) -> str:
         who = f"stream {self.stream}" if self.stream else f"client {self.client}"
@@ -80,33 +80,33 @@ class BrokerStatus:
     id: str
     addresses: tuple[str, ...]
     rack: str
-    """Empty if none is configured."""
+    """The server's rack, or empty if none is configured."""
     state: BrokerState
     epoch: int
-    """Epoch of its registration; each start has a new one."""
+    """The epoch of the server's registration, which changes with each start."""
     replicas: int
-    """Number of partitions of which it has a replica."""
+    """The number of partition replicas on the server."""
     leaders: int
-    """Number of partitions that it leads."""
+    """The number of partitions that the server leads."""
     votes: bool
-    """Whether it is a voter of the Raft group for metadata."""
+    """Whether the server is a voter in the metadata Raft group."""
     controller: bool
-    """Whether it is the controller."""
+    """Whether the server is the controller."""
     feature_level: int
     hindrance: str
-    """Why its removal is stuck; empty if it is not."""
+    """Why the server's removal is stuck, or empty if it is not."""
     problems: tuple[Problem, ...] = ()
-    """Problems of the whole server. Servers of the first version do not report them."""
+    """Problems that affect the whole server. Release 0.1.0 does not report them."""
     stored_bytes: int = 0
     """Bytes of messages in complete segments."""
     checked_bytes: int = 0
-    """Of these, the bytes that were checked for damage within `streams.scrub.interval`."""
+    """The part of `stored_bytes` that was checked for damage within `streams.scrub.interval`."""
     version: str = ""
     """Version of liftbridge; empty if it is unknown."""
     notices: tuple[str, ...] = ()
-    """Mistakes in its files that stop nothing, such as rules of the policy that can never apply."""
+    """Harmless mistakes in the server's configuration files, such as policy rules that never apply."""
     quotas: tuple[ReachedQuota, ...] = ()
-    """Who was above a quota in the last ten seconds; at most 20 of each kind."""
+    """The clients and streams that exceeded a quota in the last ten seconds, at most 20 of each kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +116,9 @@ class PartitionStatus:
     stream: str
     partition: int
     leader: str
-    """Server id; empty if there is none."""
+    """The id of the leading server, or empty if there is none."""
     replicas: tuple[str, ...]
-    """The preferred leader first."""
+    """The servers with a replica, starting with the preferred leader."""
     isr: tuple[str, ...]
     eligible: tuple[str, ...]
     """Servers that are not in sync, but are known to have every committed message."""
@@ -128,11 +128,11 @@ class PartitionStatus:
     """Servers that lose their replica in the current move."""
     min_isr: int
     problems: tuple[Problem, ...] = ()
-    """Reported by the servers of its replicas."""
+    """The problems that the partition's replicas report."""
 
     @property
     def failing(self) -> bool:
-        """Whether it has a leader that cannot store or read messages."""
+        """Whether the partition's leader cannot store or read messages."""
         return any(
             problem.broker == self.leader and not (problem.stores and problem.reads)
             for problem in self.problems
@@ -150,27 +150,27 @@ class ClusterStatus:
 
     cluster_id: str
     controller: str
-    """Server id; empty if there is none."""
+    """The id of the controller, or empty if there is none."""
     brokers: tuple[BrokerStatus, ...]
     streams: int
     partitions: int
     offline: int
-    """Partitions without a leader."""
+    """The number of partitions without a leader."""
     under_min_isr: int
-    """Partitions that commit nothing because too few replicas are in sync."""
+    """The number of partitions that cannot commit because too few replicas are in sync."""
     under_replicated: int
-    """Partitions with a replica that is not in sync."""
+    """The number of partitions with a replica that is out of sync."""
     moving: int
     troubled: tuple[PartitionStatus, ...]
-    """At most 1000 partitions that are counted above, the worst first."""
+    """Up to 1000 partitions that have problems or are moving, the worst first."""
     feature_level: int
-    """The newest level that every server supports."""
+    """The highest feature level that every server supports."""
     rebalancing: bool = False
-    """Whether replicas are being spread evenly; more moves may begin."""
+    """Whether a rebalance is in progress, so that more moves may begin."""
     failing: int = 0
-    """Partitions with a leader that cannot store or read messages."""
+    """The number of partitions whose leader cannot store or read messages."""
     upgrade: UpgradeStatus | None = None
-    """None if the answering server runs a release before 0.4.0."""
+    """The upgrade status, or None if the responding server is older than 0.4.0."""
 
     def broker(self, server: str) -> BrokerStatus | None:
         """Return the server with this id, or None if the cluster has none."""
@@ -179,14 +179,14 @@ class ClusterStatus:
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """The servers that should have the replicas of a partition."""
+    """A reassignment of a partition's replicas to a list of servers."""
 
     stream: str
     partition: int
     replicas: tuple[str, ...]
     """Server ids, the preferred leader first."""
     before: tuple[str, ...] = ()
-    """In results: the servers that had them."""
+    """The servers that had the replicas before the move. It is set only in results."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,16 +196,24 @@ class ElectedLeader:
     stream: str
     partition: int
     leader: str
-    """Id of its leader after the election; empty if it has none."""
+    """The id of the partition's leader after the election, or empty if it has none."""
     refusal: str
     """Why the leader did not change; empty if it did."""
 
 
-class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, ErasureCalls, UpgradeCalls):
-    """The operator API, as `client.cluster`.
+class Cluster(
+    StreamMethods,
+    HistoryMethods,
+    QueueAdminMethods,
+    BackupMethods,
+    MirrorMethods,
+    ErasureMethods,
+    UpgradeMethods,
+):
+    """The operator API, available as `client.cluster`.
 
-    Every method takes a timeout in seconds and raises the errors that `Client` describes. If the state of the
-    cluster does not allow a call, it raises an `RpcError` with the status FAILED_PRECONDITION.
+    Every method takes a `timeout` in seconds and may raise the errors that `Client` lists. If the state of
+    the cluster does not allow a call, it raises an `RpcError` with the code FAILED_PRECONDITION.
     """
 
     async def status(self, *, timeout: float | None = None) -> ClusterStatus:
@@ -213,36 +221,36 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
         return _status_of(await self._call("Status", cluster_pb2.StatusRequest(), timeout))
 
     async def drain(self, broker: str, *, end: bool = False, timeout: float | None = None) -> None:
-        """Move all leaderships away from a server and give it no new partitions, also after a restart.
+        """Move all leaderships away from a server and assign it no new partitions, even after a restart.
 
         Args:
-            broker: id of the server.
-            end: end the drain: the server may lead partitions again.
+            broker: The id of the server.
+            end: End the drain, so that the server may lead partitions again.
 
         Raises:
-            NotFoundError: there is no such server.
+            NotFoundError: The server does not exist.
         """
         await self._call("DrainBroker", cluster_pb2.DrainBrokerRequest(broker=broker, end=end), timeout)
 
     async def remove(
         self, broker: str, *, end: bool = False, accept_loss: bool = False, timeout: float | None = None
     ) -> tuple[ElectedLeader, ...]:
-        """Begin to remove a server for good: its replicas move to other servers, then its registration ends.
+        """Start removing a server permanently: move its replicas to other servers, then unregister it.
 
         `status` reports the progress. Dead servers can be removed too.
 
         Args:
-            broker: id of the server.
-            end: cancel the removal; replicas that have moved do not move back.
-            accept_loss: partitions that no running server has completely continue with the most complete
-                running replica, or begin empty. Without it, they prevent the removal.
+            broker: The id of the server.
+            end: Cancel the removal. Replicas that have already moved do not move back.
+            accept_loss: Proceed even if no running server has all messages of a partition. Such a partition
+                continues from its most complete running replica, or starts empty.
 
         Returns:
             The partitions that may have lost messages, each with its new leader.
 
         Raises:
-            NotFoundError: there is no such server. If an earlier attempt of this call lost its connection,
-                the server counts as removed instead.
+            NotFoundError: The server does not exist. This is not raised if an interrupted earlier attempt of
+                this call may have removed it.
         """
         request = cluster_pb2.RemoveBrokerRequest(broker=broker, end=end, accept_loss=accept_loss)
         try:
@@ -251,19 +259,19 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
             if end or not error.cut_off:
                 raise
             return ()
-        return tuple(value_of(ElectedLeader, each) for each in response.given_up)
+        return tuple(dataclass_of(ElectedLeader, each) for each in response.given_up)
 
     async def rebalance(
         self, *, dry_run: bool = False, end: bool = False, timeout: float | None = None
     ) -> tuple[Move, ...]:
-        """Spread replicas and leaderships evenly.
+        """Spread replicas and leaderships evenly over the servers.
 
         Args:
-            dry_run: only return the plan.
-            end: begin no more moves; moves that have begun continue.
+            dry_run: Only return the plan.
+            end: Start no more moves. Moves in progress continue.
 
         Returns:
-            The moves that have begun, or that the plan contains.
+            The moves that were started or planned.
         """
         request = cluster_pb2.RebalanceRequest(dry_run=dry_run, end=end)
         return _moves_of(await self._call("Rebalance", request, timeout))
@@ -277,38 +285,38 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
         unclean: bool = False,
         timeout: float | None = None,
     ) -> tuple[ElectedLeader, ...]:
-        """Make the preferred replica or a given server the leader of partitions.
+        """Make the preferred replica, or a given server, the leader of partitions.
 
         Args:
-            stream: name of the stream; empty for all streams.
-            partitions: numbers of the partitions; empty for all.
-            leader: id of the server that should lead. It becomes the preferred leader, too.
-            unclean: if no replica with all committed messages is left, elect `leader` or the most complete
-                replica that can be reached. The messages that it lacks are lost. Requires a stream.
+            stream: The name of the stream. Defaults to all streams.
+            partitions: The partitions of `stream`. Defaults to all.
+            leader: The id of the server that should lead. It also becomes the preferred leader.
+            unclean: If no replica with all committed messages is left, elect `leader` or the most complete
+                reachable replica. The messages that it lacks are lost. Requires `stream`.
 
         Returns:
-            The partitions whose leader should change, each with its leader after the election.
+            The partitions whose leader was meant to change, each with its leader after the election.
 
         Raises:
-            NotFoundError: there is no such stream, partition or server.
+            NotFoundError: The stream, partition or server does not exist.
         """
         request = cluster_pb2.ElectLeadersRequest(
             stream=stream, partitions=partitions, leader=leader, unclean=unclean
         )
         response = await self._call("ElectLeaders", request, timeout)
         self._router.forget(stream)
-        return tuple(value_of(ElectedLeader, each) for each in response.partitions)
+        return tuple(dataclass_of(ElectedLeader, each) for each in response.partitions)
 
     async def reassign(self, moves: Sequence[Move], *, timeout: float | None = None) -> tuple[Move, ...]:
-        """Begin to move replicas to the given servers. `status` reports the progress.
+        """Start moving replicas to the given servers. `status` reports the progress.
 
         Returns:
-            The moves that have begun.
+            The moves that were started.
 
         Raises:
-            ValueError: there are no moves.
-            NotFoundError: there is no such stream, partition or server; nothing moves.
-            InvalidArgumentError: a partition cannot have these replicas; nothing moves.
+            ValueError: `moves` is empty.
+            NotFoundError: A stream, partition or server does not exist. Nothing moves.
+            InvalidArgumentError: A list of replicas is invalid. Nothing moves.
         """
         if not moves:
             raise ValueError("no moves were given")
@@ -322,28 +330,27 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
     async def set_replication_factor(
         self, stream: str, replicas: int, *, timeout: float | None = None
     ) -> tuple[Move, ...]:
-        """Begin to change the replication factor of a stream. The cluster chooses the servers.
+        """Start changing the replication factor of a stream. The cluster chooses the servers.
 
         Returns:
-            The moves that have begun.
+            The moves that were started.
 
         Raises:
-            NotFoundError: there is no such stream.
-            InvalidArgumentError: the cluster has too few servers.
+            NotFoundError: The stream does not exist.
+            InvalidArgumentError: The cluster has too few servers.
         """
         request = cluster_pb2.ReassignPartitionsRequest(stream=stream, replication_factor=replicas)
         return _moves_of(await self._call("ReassignPartitions", request, timeout))
 
     async def add_partitions(self, stream: str, partitions: int, *, timeout: float | None = None) -> None:
-        """Add partitions to a stream. Keys are then spread over all of them; stored messages do not move.
+        """Add partitions to a stream. Keys are then spread over all of them, but stored messages do not move.
 
         Args:
-            stream: name of the stream.
-            partitions: total number after the change.
+            partitions: The total number of partitions after the change.
 
         Raises:
-            NotFoundError: there is no such stream.
-            InvalidArgumentError: the stream has more partitions already.
+            NotFoundError: The stream does not exist.
+            InvalidArgumentError: The stream already has more partitions.
         """
         request = cluster_pb2.AddPartitionsRequest(stream=stream, partitions=partitions)
         log_warnings(await self._call("AddPartitions", request, timeout))
@@ -352,19 +359,21 @@ class Cluster(StreamCalls, HistoryCalls, QueueCalls, BackupCalls, MirrorCalls, E
 
 def _status_of(found: Any) -> ClusterStatus:
     brokers = tuple(
-        value_of(
+        dataclass_of(
             BrokerStatus,
             broker,
             state=_STATES.get(broker.state, BrokerState.UNKNOWN),
             problems=problems_of(broker),
-            quotas=tuple(value_of(ReachedQuota, each) for each in broker.quotas),
+            quotas=tuple(dataclass_of(ReachedQuota, each) for each in broker.quotas),
         )
         for broker in found.brokers
     )
-    troubled = tuple(value_of(PartitionStatus, each, problems=problems_of(each)) for each in found.troubled)
+    troubled = tuple(
+        dataclass_of(PartitionStatus, each, problems=problems_of(each)) for each in found.troubled
+    )
     upgrade = upgrade_status_of(found.upgrade) if found.HasField("upgrade") else None
-    return value_of(ClusterStatus, found, brokers=brokers, troubled=troubled, upgrade=upgrade)
+    return dataclass_of(ClusterStatus, found, brokers=brokers, troubled=troubled, upgrade=upgrade)
 
 
 def _moves_of(response: Any) -> tuple[Move, ...]:
-    return tuple(value_of(Move, move) for move in response.moves)
+    return tuple(dataclass_of(Move, move) for move in response.moves)

@@ -1,8 +1,6 @@
-"""The call of `client.cluster` that erases messages.
+"""`Cluster.delete_message`, which erases messages from all replicas.
 
-Invariant: a repeated call erases nothing more than the first, and never in a later stream of the same name.
-
-Tests: tests/system/server/test_server_erasures.py.
+Invariant: a retried call erases nothing more than the first, and never touches a recreated stream.
 """
 
 from __future__ import annotations
@@ -12,42 +10,42 @@ from dataclasses import dataclass
 
 import anyio
 
-from liftbridge.client._cluster.calls import OperatorCalls, value_of
+from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.util.quantities import INT64_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class PendingErasure:
-    """A replica whose files may still have erased messages. It erases them as soon as it can."""
+    """A replica that may still have erased messages on disk. It erases them as soon as it can."""
 
     broker: str
     reason: str
     working: bool
-    """Whether it is erasing them now."""
+    """Whether the replica is erasing the messages right now."""
 
 
 @dataclass(frozen=True, slots=True)
 class Erasure:
-    """The result of `delete_message`. No subscriber gets the messages any more."""
+    """The result of `Cluster.delete_message`. Subscribers no longer receive the messages."""
 
     partition: int
     offsets: tuple[int, ...]
     empty: tuple[int, ...]
-    """Those of the offsets that had no message before the call."""
+    """The requested offsets that already had no message."""
     erased_on: tuple[str, ...]
-    """The servers whose files have none of the messages."""
+    """The servers that no longer have any of the messages on disk."""
     pending: tuple[PendingErasure, ...]
-    """The other replicas."""
+    """The replicas that have not finished erasing."""
 
     @property
     def complete(self) -> bool:
-        """Whether the messages are in no file of any replica."""
+        """Whether the messages are gone from the files of all replicas."""
         return not self.pending
 
 
-class ErasureCalls(OperatorCalls):
-    """The rest of `client.cluster` is in `cluster.py`."""
+class ErasureMethods(ClusterMethodsBase):
+    """The erasure method of `Cluster`."""
 
     async def delete_message(
         self,
@@ -58,23 +56,22 @@ class ErasureCalls(OperatorCalls):
         wait: float = 60.0,
         timeout: float | None = None,
     ) -> Erasure:
-        """Erase a message from the files of all replicas. Its offset stays empty.
+        """Erase a message from the files of all replicas, leaving its offset empty.
 
-        Each replica writes the segment with the message again. A replica that is down does that when it
-        returns. Call this again to learn whether it has.
+        Each replica rewrites the segment that contains the message. A replica that is down does so when it
+        returns. Call this method again to check whether it has.
 
         Args:
-            stream: name of the stream.
-            offset: of the message, or up to 1000 offsets. That is faster than a call for each.
-            partition: may be left out if the stream has only one.
-            wait: for how many seconds to wait for replicas that are at work.
-            timeout: in seconds, for each of the calls that this takes.
+            offset: The offset of the message, or up to 1000 offsets, which is faster than separate calls.
+            partition: The partition. Optional if the stream has only one.
+            wait: Seconds to wait for replicas that are still erasing.
+            timeout: Seconds for each of the underlying calls.
 
         Raises:
-            ValueError: an offset is negative or too large.
-            NotFoundError: there is no such stream or partition, or an offset is not committed yet.
-            InvalidArgumentError: the partition has to be named, or there are too many offsets.
-            RpcError: FAILED_PRECONDITION if the leader cannot be asked, or a server is too old.
+            ValueError: An offset is negative or too large.
+            NotFoundError: The stream or partition does not exist, or an offset is not committed yet.
+            InvalidArgumentError: `partition` is required, or there are too many offsets.
+            RpcError: With FAILED_PRECONDITION, if the leader is unreachable or a server is too old.
         """
         if isinstance(offset, str | bytes | bool):
             raise TypeError(f"an offset is a whole number, not {offset!r}")
@@ -85,8 +82,8 @@ class ErasureCalls(OperatorCalls):
         deadline = anyio.current_time() + wait
         first = last = await self._call("DeleteMessages", request, timeout)
         request.stream_id, request.partition = first.stream_id, first.partition
-        # The server waits for the replicas before it answers.
+        # No delay is needed here, because the server waits for the replicas before it responds.
         while any(each.working for each in last.pending) and anyio.current_time() < deadline:
             last = await self._call("DeleteMessages", request, timeout)
-        pending = tuple(value_of(PendingErasure, each) for each in last.pending)
+        pending = tuple(dataclass_of(PendingErasure, each) for each in last.pending)
         return Erasure(first.partition, tuple(offsets), tuple(first.empty), tuple(last.erased_on), pending)

@@ -1,8 +1,7 @@
-"""Consumer groups for operators: `groups`, `reset_group` and `delete_group` of `client.cluster`.
+"""The consumer group methods of `client.cluster`.
 
-A group exists while it has members or stored positions. So its lag is known while no consumer runs.
-
-A position is the offset of the last message that a group has handled in a partition. It reads on behind it.
+A group exists while it has members or stored positions, so its lag is known even when no consumer runs. A
+position is the offset of the last message that the group has handled in a partition.
 """
 
 from __future__ import annotations
@@ -12,15 +11,15 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from liftbridge.client._cluster.calls import OperatorCalls
+from liftbridge.client._cluster.calls import ClusterMethodsBase
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 
 GROUP_CURSORS = "__group:"
-"""The positions of a group are cursors. Their id is this, and the id of the group."""
+"""The prefix of the cursor id under which a group's positions are stored."""
 ResetTarget = Literal["earliest", "latest"] | int | datetime | Timestamp
-"""The message that a group reads next: the oldest, the next one that is published, the one with an offset, or
-the first that is not older than a time."""
+"""The message that a group reads next: the oldest one ("earliest"), the next one to be published ("latest"),
+the one at an offset, or the first one at or after a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,22 +28,22 @@ class ConsumerMember:
 
     id: str
     streams: Mapping[str, tuple[int, ...]]
-    """The streams that it wants to read, each with the partitions that it reads now."""
+    """The streams that the member subscribes to, each with its currently assigned partitions."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerPosition:
-    """How far a group has come in a partition."""
+    """The progress of a consumer group or cursor in one partition."""
 
     stream: str
     partition: int
     position: int | None = None
-    """Offset of the last handled message. -1: the group begins with the oldest one. None: it has stored no
-    position, and its members decide where they begin."""
+    """The offset of the last handled message. It is -1 if the group starts at the oldest message, and None if
+    no position is stored, in which case the members choose the start."""
     end: int | None = None
-    """Offset of the last committed message, -1 if there is none. None: the leader did not answer."""
+    """The offset of the last committed message, -1 if there is none, or None if the leader is unreachable."""
     lag: int | None = None
-    """The number of offsets that the group has still to read. None: `position` or `end` is not known."""
+    """The number of offsets that remain to be read, or None if `position` or `end` is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,32 +52,32 @@ class ConsumerGroup:
 
     id: str
     coordinator: str = ""
-    """Server id; empty without members."""
+    """The id of the coordinating server, or empty if the group has no members."""
     epoch: int = 0
-    """Changes with every change of the members, their streams or the coordinator. 0 without members."""
+    """A number that changes with the members, their streams or the coordinator. It is 0 without members."""
     members: tuple[ConsumerMember, ...] = ()
     positions: tuple[ConsumerPosition, ...] = ()
-    """Those in partitions that members want to read, or that have a stored position."""
+    """The positions in all partitions that members subscribe to or that have a stored position."""
 
     @property
     def lag(self) -> int:
-        """The sum of all that is known."""
+        """The total lag of the partitions whose lag is known."""
         return sum(position.lag or 0 for position in self.positions)
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerGroups:
-    """The answer of `Cluster.groups`."""
+    """The result of `Cluster.groups`."""
 
     groups: Mapping[str, ConsumerGroup] = field(default_factory=dict)
-    """By id. A group that does not exist is missing."""
+    """The groups by id. Requested groups that do not exist are omitted."""
     incomplete: str = ""
     """Why groups or positions may be missing. Empty if none are."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResetPosition:
-    """What a reset changes in a partition. Both positions have the meaning of `ConsumerPosition.position`."""
+    """A group's position in one partition before and after a reset, as in `ConsumerPosition.position`."""
 
     stream: str
     partition: int
@@ -86,14 +85,14 @@ class ResetPosition:
     after: int
 
 
-class GroupCalls(OperatorCalls):
-    """The calls of `client.cluster` for consumer groups."""
+class GroupMethods(ClusterMethodsBase):
+    """The consumer group methods of `Cluster`."""
 
     async def groups(self, names: Sequence[str] = (), *, timeout: float | None = None) -> ConsumerGroups:
-        """Ask for the members, positions and lag of consumer groups.
+        """Fetch the members, positions and lag of consumer groups.
 
         Args:
-            names: ids of groups, none for all.
+            names: The ids of the groups. Defaults to all.
         """
         request = cluster_pb2.DescribeGroupsRequest(groups=names)
         response = await self._call("DescribeGroups", request, timeout)
@@ -109,22 +108,21 @@ class GroupCalls(OperatorCalls):
         dry_run: bool = False,
         timeout: float | None = None,
     ) -> tuple[ResetPosition, ...]:
-        """Let a group without members continue at another place.
+        """Move the positions of a consumer group that has no members.
 
         Args:
-            group: its id.
-            to: the message that it reads next.
-            stream: name of a stream. If it is empty, all streams in which the group has a position.
-            partitions: partitions of `stream`, none for all.
-            dry_run: change nothing.
+            to: The message that the group reads next.
+            stream: The stream to reset. Defaults to all streams in which the group has a position.
+            partitions: The partitions of `stream`. Defaults to all.
+            dry_run: Only return what would change.
 
         Returns:
             The old and the new position in each partition.
 
         Raises:
-            RpcError: FAILED_PRECONDITION, the group has members.
-            NotFoundError: there is no such stream or partition, or no `stream` is given and the group has no
-                position.
+            RpcError: With FAILED_PRECONDITION, if the group has members.
+            NotFoundError: The stream or partition does not exist, or no `stream` is given and the group
+                has no position.
         """
         request = cluster_pb2.ResetGroupRequest(
             group=group, stream=stream, partitions=partitions, dry_run=dry_run
@@ -132,18 +130,18 @@ class GroupCalls(OperatorCalls):
         set_target(request, to)
         response = await self._call("ResetGroup", request, timeout)
         return tuple(
-            ResetPosition(each.stream, each.partition, _known(each, "before"), each.after)
+            ResetPosition(each.stream, each.partition, _optional(each, "before"), each.after)
             for each in response.positions
         )
 
     async def delete_group(self, group: str, *, timeout: float | None = None) -> int:
-        """Delete all positions of a group without members. Later members begin where they ask to.
+        """Delete all positions of a group without members. Later members begin at their own `start`.
 
         Returns:
-            The number of deleted positions; 0 if there was no such group.
+            The number of deleted positions, which is 0 if the group does not exist.
 
         Raises:
-            RpcError: FAILED_PRECONDITION, the group has members, or some of its positions cannot be read.
+            RpcError: With FAILED_PRECONDITION, if the group has members or some positions cannot be read.
         """
         response = await self._call("DeleteGroup", cluster_pb2.DeleteGroupRequest(group=group), timeout)
         return int(response.positions)
@@ -165,14 +163,18 @@ def group_of(found: Any) -> ConsumerGroup:
 def positions_of(found: Any) -> tuple[ConsumerPosition, ...]:
     return tuple(
         ConsumerPosition(
-            each.stream, each.partition, _known(each, "position"), _known(each, "end"), _known(each, "lag")
+            each.stream,
+            each.partition,
+            _optional(each, "position"),
+            _optional(each, "end"),
+            _optional(each, "lag"),
         )
         for each in found.positions
     )
 
 
-def _known(message: Any, name: str) -> int | None:
-    """A field whose value may be unknown."""
+def _optional(message: Any, name: str) -> int | None:
+    """Return an optional protobuf field, or None if it is not set."""
     return getattr(message, name) if message.HasField(name) else None
 
 

@@ -1,10 +1,8 @@
-"""The history of one message: `client.cluster.explain()`.
+"""`Cluster.explain`, which reports the history of one message.
 
-One call asks the replicas, and `readers` gives the groups and cursors.
+One call queries the replicas, and `Cluster.readers` supplies the groups and cursors.
 
-Invariant: what no server knows is None, and never a guess.
-
-Tests: tests/system/server/test_server_explain.py, tests/system/clustering/test_explain.py.
+Invariant: a value that no server knows is None, never a guess.
 """
 
 from __future__ import annotations
@@ -12,31 +10,31 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from liftbridge.client._cluster.calls import value_of
-from liftbridge.client._cluster.readers import ReaderCalls, StreamReaders
+from liftbridge.client._cluster.calls import dataclass_of
+from liftbridge.client._cluster.readers import ReaderMethods, StreamReaders
 from liftbridge.client.errors import RpcError
 from liftbridge.proto import cluster_pb2
 
-_OF_SUBSCRIPTIONS = re.compile(r"(the |\S+ has \d+ )?subscriptions\b")
+_NOTE_ABOUT_SUBSCRIPTIONS = re.compile(r"(the |\S+ has \d+ )?subscriptions\b")
 
 
 @dataclass(frozen=True, slots=True)
 class MessageFacts:
-    """A stored message, without its content. Sizes are in bytes."""
+    """The metadata of a stored message, without its content. Sizes are in bytes."""
 
     subject: str
     timestamp: int
-    """When the leader took it, in ns since the epoch. A restored message has the time of its original."""
+    """When the leader received the message, in ns since the epoch. A restore keeps the original time."""
     key_bytes: int
     value_bytes: int
     headers: int
     header_bytes: int
     leader_epoch: int
-    """Of the leader that stored it."""
+    """The epoch of the leader that stored the message."""
     batch_messages: int
-    """The number of messages that are stored in one batch with it, including itself."""
+    """The number of messages in the message's batch, including itself."""
     batch_bytes: int
-    """Their size before compression."""
+    """The size of the batch before compression."""
     batch_stored_bytes: int
     """The size of the batch in its file."""
     compression: str
@@ -45,24 +43,24 @@ class MessageFacts:
 
 @dataclass(frozen=True, slots=True)
 class MessageCopy:
-    """What one replica has at the offset of a message."""
+    """The state of a message on one replica."""
 
     broker: str
     leader: bool
     in_sync: bool
     state: str
-    """`stored`, `different` (another message), `absent`, `behind` (its log ends before), `damaged` or
-    `unknown`."""
+    """`stored`, `different` (another message is at the offset), `absent`, `behind` (the replica's log ends
+    before the offset), `damaged` or `unknown`."""
     reason: str
-    """Why it is damaged or unknown."""
+    """Why the state is `damaged` or `unknown`."""
     synced: bool | None
-    """Whether the message is on its disk. This and what follows is None unless it has a message."""
+    """Whether the message is synced to disk. This and the following fields are None without a message."""
     synced_time: int | None
-    """When the sync ended, in ns since the epoch by its clock. None if it does not remember."""
+    """When the sync finished, in ns since the epoch on the replica's clock, or None if no longer known."""
     file: str | None
-    """The name of its segment."""
+    """The name of the segment file that contains the message."""
     position: int | None
-    """Where the batch begins in that file."""
+    """The byte position of the message's batch in `file`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,14 +69,14 @@ class MessageReader:
 
     name: str
     position: int | None
-    """The stored offset. None for a group that has stored none."""
+    """The stored offset, or None for a group that has not stored one."""
     passed: bool | None
-    """Whether that is the message or a later one. The reader may also have begun behind the message."""
+    """Whether `position` is at or after the message. The reader may also have started after the message."""
 
 
 @dataclass(frozen=True, slots=True)
 class MessageHistory:
-    """The answer of `Cluster.explain`."""
+    """The result of `Cluster.explain`."""
 
     stream: str
     partition: int
@@ -87,13 +85,13 @@ class MessageHistory:
     """`stored`, `expired`, `erased`, `purged`, `removed` (by retention), `empty` (such as by compaction),
     `damaged`, or `unknown` if no replica can tell."""
     source: str | None
-    """The server whose log describes the message: the leader, if it answers."""
+    """The server whose log was used to describe the message. This is the leader, if it responds."""
     message: MessageFacts | None
-    """None unless the state is `stored`."""
+    """The message's metadata, or None unless the state is `stored`."""
     committed: bool
     """Whether a replica knows that the offset is committed."""
     committed_time: int | None
-    """When its leader committed it, in ns since the epoch. None if no server remembers."""
+    """When the leader committed the message, in ns since the epoch, or None if no longer known."""
     replicas: tuple[MessageCopy, ...]
     groups: tuple[MessageReader, ...]
     cursors: tuple[MessageReader, ...]
@@ -101,8 +99,8 @@ class MessageHistory:
     """Why groups or cursors may be missing."""
 
 
-class HistoryCalls(ReaderCalls):
-    """The call of `client.cluster` for the history of a message."""
+class HistoryMethods(ReaderMethods):
+    """The message history method of `Cluster`."""
 
     async def explain(
         self,
@@ -113,18 +111,16 @@ class HistoryCalls(ReaderCalls):
         resume: bool = False,
         timeout: float | None = None,
     ) -> MessageHistory:
-        """Ask what has happened to a message: where it is stored, since when, and who has passed it.
+        """Report where a message is stored, when it was synced and committed, and which readers are past it.
 
         Args:
-            stream: name of the stream.
-            offset: of the message.
-            partition: may be left out if the stream has only one.
-            resume: resume the partition if it is paused. Otherwise its log may be closed.
-            timeout: in seconds, for each of the calls that this takes.
+            partition: The partition. Optional if the stream has only one.
+            resume: Resume the partition if it is paused. Otherwise its log may be closed.
+            timeout: Seconds for each of the underlying calls.
 
         Raises:
-            NotFoundError: there is no such stream or partition, or the partition has not reached the offset.
-            InvalidArgumentError: the partition has to be named, or the offset is negative.
+            NotFoundError: The stream or partition does not exist, or the log has not reached the offset.
+            InvalidArgumentError: `partition` is required, or the offset is negative.
         """
         request = cluster_pb2.ExplainMessageRequest(
             stream=stream, partition=partition, offset=offset, resume=resume
@@ -144,7 +140,7 @@ class HistoryCalls(ReaderCalls):
             offset=offset,
             state=found.state,
             source=found.source or None,
-            message=value_of(MessageFacts, found.message) if found.HasField("message") else None,
+            message=dataclass_of(MessageFacts, found.message) if found.HasField("message") else None,
             committed=found.committed,
             committed_time=found.committed_time or None,
             replicas=tuple(map(_copy_of, found.replicas)),
@@ -154,12 +150,14 @@ class HistoryCalls(ReaderCalls):
             cursors=tuple(
                 reader(name, at.position) for name, every in readers.cursors.items() for at in every
             ),
-            # Subscriptions are no part of the history.
-            incomplete=tuple(each for each in readers.incomplete if not _OF_SUBSCRIPTIONS.match(each)),
+            # The history does not list subscriptions, so drop the notes about missing ones.
+            incomplete=tuple(
+                each for each in readers.incomplete if not _NOTE_ABOUT_SUBSCRIPTIONS.match(each)
+            ),
         )
 
 
 def _copy_of(found: cluster_pb2.MessageCopy) -> MessageCopy:
     if not found.file:
-        return value_of(MessageCopy, found, synced=None, synced_time=None, file=None, position=None)
-    return value_of(MessageCopy, found, synced_time=found.synced_time or None)
+        return dataclass_of(MessageCopy, found, synced=None, synced_time=None, file=None, position=None)
+    return dataclass_of(MessageCopy, found, synced_time=found.synced_time or None)

@@ -1,8 +1,6 @@
-"""The calls of `client.cluster` for mirrors: read-only streams that copy a stream of another cluster.
+"""The methods of `client.cluster` for mirrors, which are read-only copies of a stream in another cluster.
 
-`StreamInfo.mirror` tells which streams are mirrors, and `PartitionContents.mirror_lag` how far they are.
-
-Tests: tests/system/server/test_server_mirrors.py.
+`StreamInfo.mirror` identifies a mirror, and `PartitionContents.mirror_lag` shows how far it is behind.
 """
 
 from __future__ import annotations
@@ -12,39 +10,39 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from liftbridge.client._cluster.calls import OperatorCalls, value_of
+from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._util.durations import milliseconds_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.stream_settings import SETTINGS
 
-# The server may wait so long for the source or for leaders, before it can tell why it has failed.
-_SERVER_SECONDS = 75.0
+# The server may wait this long for the source or for leaders before it reports why a promotion failed.
+_PROMOTION_TIMEOUT = 75.0
 
 
 @dataclass(frozen=True, slots=True)
 class CreatedMirror:
-    """A new mirror."""
+    """The result of `Cluster.create_mirror`."""
 
     source: str
-    """The name of its source."""
+    """The name of the source cluster."""
     partitions: int
     replication_factor: int
     subject: str
-    """The NATS subject that it records after a promotion."""
+    """The NATS subject that the stream will record after a promotion."""
     warnings: tuple[str, ...] = ()
-    """What it cannot copy."""
+    """Descriptions of the parts of the source stream that the mirror cannot copy."""
 
 
 @dataclass(frozen=True, slots=True)
 class PromotedPartition:
-    """Where a partition ended when its mirror was promoted."""
+    """The end of a partition at the time when its mirror was promoted."""
 
     partition: int
     last_offset: int
-    """New messages come right behind it. -1 if the partition never had a message."""
+    """The offset after which new messages follow, or -1 if the partition never had a message."""
     missing: int | None
-    """Offsets that the source had behind it when it answered last. None if that is not known."""
+    """The number of later offsets that the source had when it last responded, or None if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,14 +51,14 @@ class Promotion:
 
     partitions: tuple[PromotedPartition, ...]
     consumer_state_time: int | None
-    """Cursors, groups and queues include everything that was confirmed in the source by this time, in ns
-    since the epoch. Later work is repeated. None if they were never copied."""
+    """The time, in ns since the epoch, up to which the source's cursors, groups and queues were copied. Work
+    acknowledged later is repeated. None if they were never copied."""
     warnings: tuple[str, ...]
-    """What was not copied."""
+    """Descriptions of the parts of the source stream that were not copied."""
 
 
-class MirrorCalls(OperatorCalls):
-    """The calls of `client.cluster` for mirrors."""
+class MirrorMethods(ClusterMethodsBase):
+    """The mirror methods of `Cluster`."""
 
     async def create_mirror(
         self,
@@ -78,18 +76,19 @@ class MirrorCalls(OperatorCalls):
         """Create a read-only stream that copies a stream of another cluster, with the same offsets.
 
         Args:
-            name: of the mirror.
-            source: the name or an address of a cluster in the file `mirrors.sources.file` of the servers.
-            source_stream: the name of the stream there, if it is another.
-            subject: to record after a promotion. By default the mirror's name if that is new, else the same.
-            replication_factor: 0 for that of the source, or as many as there are servers.
-            warn: is called, before anything is created, for each part of the stream that cannot be copied.
-            settings: as in `create_stream`. They replace those of the source, and do not follow it.
+            name: The name of the mirror.
+            source: The name or an address of a cluster that is listed in the servers' `mirrors.sources.file`.
+            source_stream: The name of the stream in the source cluster. Defaults to `name`.
+            subject: The NATS subject to record after a promotion. Defaults to the source's subject, or to
+                `name` if the mirror has a different name than its source.
+            replication_factor: Defaults to that of the source, limited to the number of servers.
+            warn: Called for each part of the stream that cannot be copied, before anything is created.
+            **settings: Settings as in `create_stream`. They permanently override those of the source.
 
         Raises:
-            StreamExistsError: a stream of that name exists.
-            NotFoundError: the source has no such stream.
-            RpcError: FAILED_PRECONDITION if the source is unknown, does not answer, or refuses the login.
+            StreamExistsError: A stream of that name exists.
+            NotFoundError: The source cluster has no such stream.
+            RpcError: With FAILED_PRECONDITION, if the source is unknown, unreachable or rejects the login.
         """
         if unknown := settings.keys() - SETTINGS.keys():
             raise TypeError(f"create_mirror() got an unexpected keyword argument {min(unknown)!r}")
@@ -107,43 +106,44 @@ class MirrorCalls(OperatorCalls):
             if warn is not None:
                 for text in response.warnings:
                     warn(text)
-            if response.dry_run:  # older servers have created it at once
+            if response.dry_run:  # older servers ignore `dry_run` and have already created the mirror
                 request.dry_run = False
                 response = await self._call("CreateMirror", request, timeout)
-            return value_of(CreatedMirror, response)
+            return dataclass_of(CreatedMirror, response)
         finally:
             self._router.forget(name)
 
     async def promote_mirror(
         self, name: str, *, catch_up: timedelta | None = None, timeout: float | None = None
     ) -> tuple[PromotedPartition, ...]:
-        """As `promote`, but returns only where the partitions ended."""
+        """Promote a mirror like `promote`, but return only the end of each partition."""
         return (await self.promote(name, catch_up=catch_up, timeout=timeout)).partitions
 
     async def promote(
         self, name: str, *, catch_up: timedelta | None = None, timeout: float | None = None
     ) -> Promotion:
-        """Turn a mirror, and the mirror of its dead letters, into ordinary streams. The source need not
-        answer. This may be repeated.
+        """Turn a mirror, and the mirror of its dead letters, into ordinary streams.
+
+        This is idempotent, and works even if the source is unreachable.
 
         Args:
-            name: of the mirror.
-            catch_up: first copy everything that the source has now, within this time. If that fails, the
-                stream stays a mirror.
-            timeout: by default long enough for the server to tell why a promotion fails.
+            catch_up: The time allowed for first copying everything that the source has now. If that fails,
+                the stream remains a mirror.
+            timeout: Defaults to a time that is long enough for the server to report why a promotion fails.
 
         Raises:
-            RpcError: FAILED_PRECONDITION if the stream is no mirror, or a partition cannot be promoted.
+            RpcError: With FAILED_PRECONDITION, if the stream is not a mirror or a partition
+                cannot be promoted.
         """
         wait = 0 if catch_up is None else max(1, milliseconds_of("catch_up", catch_up))
         request = cluster_pb2.PromoteMirrorRequest(stream=name, catch_up_ms=wait)
-        timeout = timeout or max(self._options.timeout, _SERVER_SECONDS) + wait / 1000
+        timeout = timeout or max(self._options.timeout, _PROMOTION_TIMEOUT) + wait / 1000
         try:
             response = await self._call("PromoteMirror", request, timeout)
         finally:
             self._router.forget(name)
         partitions = tuple(
-            value_of(PromotedPartition, each, missing=None if each.missing < 0 else each.missing)
+            dataclass_of(PromotedPartition, each, missing=None if each.missing < 0 else each.missing)
             for each in response.partitions
         )
         return Promotion(partitions, response.consumer_state_time or None, tuple(response.warnings))

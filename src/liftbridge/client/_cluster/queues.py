@@ -1,7 +1,6 @@
-"""Work queues for operators: the methods of `client.cluster` that describe, pause and move queues, and retry
-and drop their jobs.
+"""The work queue methods of `client.cluster`, which inspect, pause and move queues and retry or drop jobs.
 
-A queue is a stream and a group. It exists from its first worker until it is deleted.
+A queue is identified by a stream and a group. It exists from its first worker until it is deleted.
 """
 
 from __future__ import annotations
@@ -11,15 +10,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from liftbridge.client._cluster.calls import OperatorCalls, value_of
+from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
 from liftbridge.client._cluster.groups import ResetTarget, set_target
 from liftbridge.client._queues.calls import SERVICE, no_queues
 from liftbridge.client.errors import UnsupportedError
 from liftbridge.proto import queue_pb2
 
-_PAGE = 1000
-_OF_FIRST_VERSION = ("DescribeQueues", "RetryDeadJobs", "PurgeQueue")
-_SUMMED = (
+_DEAD_JOBS_PAGE_SIZE = 1000
+_ORIGINAL_QUEUE_METHODS = ("DescribeQueues", "RetryDeadJobs", "PurgeQueue")
+_SUMMED_FIELDS = (
     *("waiting", "in_progress", "delayed", "dead"),
     *("done", "deliveries", "redeliveries", "removed", "purged", "dead_letters"),
     *("suspects", "lost"),
@@ -30,7 +29,7 @@ class JobState(enum.Enum):
     """The state of a job in a queue."""
 
     FINISHED = "finished"
-    """Done, dropped, removed or erased, or there never was such a message."""
+    """The job was done, dropped, removed or erased, or its message never existed."""
     WAITING = "waiting"
     IN_PROGRESS = "in_progress"
     DELAYED = "delayed"
@@ -39,90 +38,90 @@ class JobState(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class OpenJob:
-    """A job that has had a delivery and is not finished."""
+    """A job that was delivered at least once and is not finished."""
 
     offset: int
     deliveries: int
     worker: str
-    """Empty if it is not in progress."""
+    """The worker that is running the job, or empty if it is not in progress."""
     due: int
-    """When it comes again, in ns since the epoch; 0 if it is not delayed."""
+    """When the job is redelivered, in ns since the epoch, or 0 if it is not delayed."""
 
 
 @dataclass(frozen=True, slots=True)
 class _JobCounts:
     waiting: int
-    """Jobs that are due and not started."""
+    """The number of jobs that are due but not started."""
     in_progress: int
     delayed: int
-    """Jobs that are not due yet, by `deliver_at` or after a failure."""
+    """The number of jobs that are not due yet, because of `deliver_at` or a failure."""
     dead: int
-    """Dead letters that were neither retried nor purged."""
+    """The number of dead letters that were neither retried nor purged."""
     oldest_timestamp: int
-    """Of the oldest job that is waiting or in progress, in ns since the epoch; 0 if there is none."""
+    """The timestamp of the oldest waiting or running job, in ns since the epoch, or 0 if there is none."""
     workers: tuple[str, ...]
     done: int
-    """This and the following count since the queue was created."""
+    """The number of finished jobs. This and the next five counters are totals since the queue's creation."""
     deliveries: int
     redeliveries: int
-    """Of the deliveries, the second and later ones of a job."""
+    """The number of deliveries that were not a job's first."""
     removed: int
-    """Jobs whose messages were removed first, for example by retention."""
+    """The number of jobs whose messages were removed before they finished, for example by retention."""
     purged: int
     dead_letters: int
     paused: bool = field(default=False, kw_only=True)
-    """Whether `pause_queue` keeps jobs from the workers; for a whole queue, in any of its partitions."""
+    """Whether the partition, or for a whole queue any partition, is paused by `pause_queue`."""
     suspects: int = field(default=0, kw_only=True)
-    """Open jobs that were running when a worker died, and are retried in isolation."""
+    """The number of open jobs that were running when a worker died, and are retried in isolation."""
     lost: int = field(default=0, kw_only=True)
-    """Jobs that retention has removed recently. It returns to 0 a day after the last one."""
+    """The number of jobs that retention removed recently. It resets to 0 a day after the last loss."""
     longest_delay: float = field(default=0.0, kw_only=True)
     """The longest time in seconds from the timestamp of a delayed job until it is due."""
 
     @property
     def deliveries_per_job(self) -> float | None:
-        """The average over the jobs that were started; None before the first."""
+        """The average number of deliveries per started job, or None before the first delivery."""
         jobs = self.deliveries - self.redeliveries
         return self.deliveries / jobs if jobs > 0 else None
 
 
 @dataclass(frozen=True, slots=True)
 class QueuePartition(_JobCounts):
-    """The jobs of a queue in one partition."""
+    """The job counts of a queue in one partition."""
 
     partition: int
     leader: str
     error: str
-    """Why the numbers are unknown; empty if they are known."""
+    """Why the counts are unknown, or empty if they are known."""
     limit: str
-    """Why the queue takes no further messages from the partition; empty if it does."""
+    """The limit that keeps the queue from taking more messages of this partition, or empty."""
     open_jobs: tuple[OpenJob, ...]
-    """Up to 20, those with the most deliveries first."""
+    """Up to 20 open jobs, starting with the most often delivered."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueDescription(_JobCounts):
-    """A queue. Its numbers are those of the partitions without an `error`, together."""
+    """The settings of a queue, and its job counts summed over the partitions without an `error`."""
 
     stream: str
     group: str
     dead_stream: str
     max_deliver: int
     retry_delay: float
-    """In seconds, as is the next."""
+    """The delay after a job's first failure. Like `max_retry_delay`, it is in seconds."""
     max_retry_delay: float
     partitions: tuple[QueuePartition, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RetriedJobs:
-    """What became of the dead jobs of a queue."""
+    """The result of `Cluster.retry_dead_jobs`."""
 
     retried: int
     remaining: int
-    """The queue has no room for these now. Call again when it has fewer open jobs."""
+    """The number of dead jobs for which the queue had no room. Call again when it has fewer open jobs."""
     missing: int
-    """They were erased, or their letters were removed from the dead-letter stream."""
+    """The number of jobs that were erased, or whose dead letters were removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,46 +131,46 @@ class DeadJob:
     partition: int
     offset: int
     reason: str
-    """Of its last failure."""
+    """The reason of the job's last failure."""
     deliveries: int
     died: int
-    """In ns since the epoch."""
+    """When the job became a dead letter, in ns since the epoch."""
     letter: int
     """The offset of its dead letter in `<stream>.dead`."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueuePosition:
-    """Where `seek_queue` has moved a queue in one partition."""
+    """The new position of a queue in one partition, after `Cluster.seek_queue`."""
 
     partition: int
     offset: int
-    """Of the next job."""
+    """The offset of the next job."""
     dropped: int
-    """Jobs before it that were waiting, delayed or in progress."""
+    """The number of waiting, delayed or running jobs before `offset` that were dropped."""
     jobs: int
-    """Messages from it on."""
+    """The number of messages from `offset` on."""
 
 
-class QueueCalls(OperatorCalls):
-    """The part of `Cluster` for work queues."""
+class QueueAdminMethods(ClusterMethodsBase):
+    """The work queue methods of `Cluster`."""
 
     async def queues(
         self, stream: str = "", group: str = "", *, timeout: float | None = None
     ) -> list[QueueDescription]:
-        """Return the queues with their jobs, sorted by stream and group. An empty name stands for all."""
+        """Return the queues with their job counts, sorted by stream and group. An empty name matches all."""
         request = queue_pb2.DescribeQueuesRequest(stream=stream, group=group)
         found = await self._call_for_queues("DescribeQueues", request, timeout)
         return [_queue_of(each) for each in found.queues]
 
     async def retry_dead_jobs(self, stream: str, group: str, *, timeout: float | None = None) -> RetriedJobs:
-        """Give the dead jobs of a queue to its workers again, with no deliveries counted.
+        """Requeue the dead jobs of a queue, with their delivery counts reset.
 
         Raises:
-            NotFoundError: there is no such queue.
+            NotFoundError: The queue does not exist.
         """
         request = queue_pb2.RetryDeadJobsRequest(stream=stream, group=group)
-        return value_of(RetriedJobs, await self._call_for_queues("RetryDeadJobs", request, timeout))
+        return dataclass_of(RetriedJobs, await self._call_for_queues("RetryDeadJobs", request, timeout))
 
     async def purge_queue(
         self,
@@ -181,18 +180,18 @@ class QueueCalls(OperatorCalls):
         *,
         timeout: float | None = None,
     ) -> int:
-        """Drop jobs of a queue, and return how many. The messages stay, and other groups keep their jobs.
+        """Drop jobs of a queue, and return how many. The messages and the jobs of other groups remain.
 
         Args:
-            what: the jobs that are waiting, delayed or in progress; the dead ones; or both and the queue
-                itself. A later worker then creates it anew, and gets the jobs that were done as well. "lost"
-                drops nothing: it resets `QueueDescription.lost`, which the servers report as a problem.
+            what: "open" drops the waiting, delayed and running jobs, and "dead" the dead ones. "queue"
+                deletes the whole queue, so a later worker recreates it and also receives the finished jobs
+                again. "lost" only resets `QueueDescription.lost`, which the servers report as a problem.
 
         Raises:
-            NotFoundError: there is no such queue.
+            NotFoundError: The queue does not exist.
         """
         if what not in ("open", "dead", "queue", "lost"):
-            raise ValueError(f"what is purged is 'open', 'dead', 'queue' or 'lost', not {what!r}")
+            raise ValueError(f"`what` must be 'open', 'dead', 'queue' or 'lost', not {what!r}")
         request = queue_pb2.PurgeQueueRequest(stream=stream, group=group, what=what.upper())
         purged: int = (await self._call_for_queues("PurgeQueue", request, timeout)).purged
         return purged
@@ -208,9 +207,11 @@ class QueueCalls(OperatorCalls):
         jobs: list[DeadJob] = []
         request = queue_pb2.ListDeadJobsRequest(stream=stream, group=group)
         while limit is None or len(jobs) < limit:
-            request.limit = _PAGE if limit is None else min(_PAGE, limit - len(jobs))
+            request.limit = (
+                _DEAD_JOBS_PAGE_SIZE if limit is None else min(_DEAD_JOBS_PAGE_SIZE, limit - len(jobs))
+            )
             page = await self._call_for_queues("ListDeadJobs", request, timeout)
-            jobs += (value_of(DeadJob, each) for each in page.jobs)
+            jobs += (dataclass_of(DeadJob, each) for each in page.jobs)
             if not page.next:
                 break
             request.start = page.next
@@ -219,10 +220,10 @@ class QueueCalls(OperatorCalls):
     async def retry_job(
         self, stream: str, group: str, offset: int, *, partition: int = 0, timeout: float | None = None
     ) -> JobState:
-        """Make one dead or delayed job due now, and return the state that it had. Others stay as they are.
+        """Make one dead or delayed job due now, and return its previous state. Other states are left alone.
 
         Raises:
-            NotFoundError: there is no such queue or partition.
+            NotFoundError: The queue or partition does not exist.
         """
         request = queue_pb2.RetryJobRequest(stream=stream, group=group, partition=partition, offset=offset)
         return _state_of(await self._call_for_queues("RetryJob", request, timeout))
@@ -230,29 +231,29 @@ class QueueCalls(OperatorCalls):
     async def drop_job(
         self, stream: str, group: str, offset: int, *, partition: int = 0, timeout: float | None = None
     ) -> JobState:
-        """Drop one open or dead job, and return the state that it had. Its message and dead letter stay.
+        """Drop one open or dead job, and return its previous state. Its message and dead letter remain.
 
         Raises:
-            NotFoundError: there is no such queue or partition.
+            NotFoundError: The queue or partition does not exist.
         """
         request = queue_pb2.DropJobRequest(stream=stream, group=group, partition=partition, offset=offset)
         return _state_of(await self._call_for_queues("DropJob", request, timeout))
 
     async def pause_queue(self, stream: str, group: str, *, timeout: float | None = None) -> int:
-        """Give no more jobs to the workers until `resume_queue`. Returns how many they hold, and will finish.
+        """Stop delivering jobs until `resume_queue`, and return how many the workers hold and will finish.
 
         Raises:
-            NotFoundError: there is no such queue.
+            NotFoundError: The queue does not exist.
         """
         request = queue_pb2.SetQueuePausedRequest(stream=stream, group=group, paused=True)
         held: int = (await self._call_for_queues("SetQueuePaused", request, timeout)).held
         return held
 
     async def resume_queue(self, stream: str, group: str, *, timeout: float | None = None) -> None:
-        """End the pause of a queue, if it has one.
+        """Resume the delivery of jobs, if the queue is paused.
 
         Raises:
-            NotFoundError: there is no such queue.
+            NotFoundError: The queue does not exist.
         """
         request = queue_pb2.SetQueuePausedRequest(stream=stream, group=group, paused=False)
         await self._call_for_queues("SetQueuePaused", request, timeout)
@@ -267,31 +268,31 @@ class QueueCalls(OperatorCalls):
         dry_run: bool = False,
         timeout: float | None = None,
     ) -> tuple[QueuePosition, ...]:
-        """Move a queue. Every message from there on is a new job, even if it was done or dead.
+        """Move a queue to a position. Every message from there on is a new job, even if it was done or dead.
 
-        The open jobs before the new position are dropped, and workers lose the jobs that they hold.
+        Open jobs before the new position are dropped, and workers lose the jobs that they hold.
 
         Args:
-            to: the next job: "earliest", "latest", an offset or a time.
-            partitions: none for all.
-            dry_run: change nothing.
+            to: The next job: "earliest", "latest", an offset or a time.
+            partitions: The partitions to move. Defaults to all.
+            dry_run: Only return what would change.
 
         Raises:
-            NotFoundError: there is no such queue or partition.
+            NotFoundError: The queue or partition does not exist.
         """
         request = queue_pb2.SeekQueueRequest(
             stream=stream, group=group, partitions=partitions, dry_run=dry_run
         )
         set_target(request, to)
         response = await self._call_for_queues("SeekQueue", request, timeout)
-        return tuple(value_of(QueuePosition, each) for each in response.positions)
+        return tuple(dataclass_of(QueuePosition, each) for each in response.positions)
 
     async def _call_for_queues(self, method: str, request: Any, timeout: float | None) -> Any:
         payload = request.SerializeToString()
         try:
             raw = await self._router.call(SERVICE + method, payload, timeout or self._options.timeout)
         except UnsupportedError as error:
-            if method in _OF_FIRST_VERSION:
+            if method in _ORIGINAL_QUEUE_METHODS:
                 raise no_queues(error) from None
             text = f"this server is of an earlier version, which does not have {method}; upgrade it first"
             raise UnsupportedError(error.code, text) from None
@@ -304,15 +305,15 @@ def _state_of(response: Any) -> JobState:
 
 def _queue_of(found: Any) -> QueueDescription:
     partitions = tuple(
-        value_of(
+        dataclass_of(
             QueuePartition,
             each,
-            open_jobs=tuple(value_of(OpenJob, job) for job in each.open_jobs),
+            open_jobs=tuple(dataclass_of(OpenJob, job) for job in each.open_jobs),
             longest_delay=each.longest_delay_ms / 1000,
         )
         for each in found.partitions
     )
-    return value_of(
+    return dataclass_of(
         QueueDescription,
         found,
         partitions=partitions,
@@ -322,5 +323,5 @@ def _queue_of(found: Any) -> QueueDescription:
         paused=any(each.paused for each in partitions),
         longest_delay=max((each.longest_delay for each in partitions), default=0.0),
         workers=tuple(sorted({worker for each in partitions for worker in each.workers})),
-        **{name: sum(getattr(each, name) for each in partitions) for name in _SUMMED},
+        **{name: sum(getattr(each, name) for each in partitions) for name in _SUMMED_FIELDS},
     )

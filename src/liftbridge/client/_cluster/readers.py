@@ -1,11 +1,9 @@
-"""Who reads a stream: `client.cluster.readers()`.
+"""`Cluster.readers`, which lists the readers of a stream.
 
-One call returns all of it. Older servers do not have that call, and a policy may not allow it. Then the calls
-for groups and backups give groups and cursors, as far as they are allowed.
+One call normally returns all readers. If the server is too old for it or the policy denies it, the calls for
+groups and backups supply the groups and cursors, as far as they are permitted.
 
-Invariant: whatever could not be found out has a reason in `StreamReaders.incomplete`.
-
-Tests: tests/system/server/test_server_readers.py, tests/system/clustering/test_readers.py.
+Invariant: `StreamReaders.incomplete` has a reason for everything that could not be determined.
 """
 
 from __future__ import annotations
@@ -14,21 +12,21 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from liftbridge.client._cluster.calls import value_of
+from liftbridge.client._cluster.calls import dataclass_of
 from liftbridge.client._cluster.groups import (
     GROUP_CURSORS,
     ConsumerGroup,
     ConsumerMember,
     ConsumerPosition,
-    GroupCalls,
+    GroupMethods,
     group_of,
     positions_of,
 )
 from liftbridge.client.errors import NotFoundError, PermissionDeniedError, RpcError, UnsupportedError
 from liftbridge.proto import cluster_pb2
 
-# The cursors of groups: their positions, and the servers' notes of where they have begun.
-_OF_GROUPS = (GROUP_CURSORS, "__group-begun:")
+# Prefixes of the cursors that belong to groups: their positions and their recorded start offsets.
+_GROUP_CURSOR_PREFIXES = (GROUP_CURSORS, "__group-begun:")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,70 +34,70 @@ class OpenSubscription:
     """A subscription to a partition, as its server sees it."""
 
     broker: str
-    """Id of that server."""
+    """The id of the server that serves the subscription."""
     partition: int
     address: str
-    """Host and port of the client; those of a proxy if there is one in between."""
+    """The host and port of the client, or of the proxy that it connects through."""
     client: str
-    """The name in its token or certificate; empty if it has none."""
+    """The name in the client's token or certificate, or empty if it has none."""
     agent: str
-    """What the client calls its software."""
+    """The client's user agent."""
     group: str
-    """Empty unless it reads as a member of a group."""
+    """The consumer group, or empty if the subscriber is not a group member."""
     consumer: str
     since: int
-    """When it began, in ns since the epoch."""
+    """When the subscription started, in ns since the epoch."""
     next: int
     """The offset that the server sends next. The client may not have handled the earlier ones yet."""
     lag: int
-    """The number of committed offsets that the server has still to send."""
+    """The number of committed offsets that the server has not sent yet."""
     reverse: bool
     filtered: bool
 
 
 @dataclass(frozen=True, slots=True)
 class QueueReader:
-    """A work queue in one partition."""
+    """A work queue that reads one partition."""
 
     group: str
     partition: int
     lag: int | None
-    """Its jobs that are waiting, delayed or in progress. None if the leader did not tell."""
+    """The number of waiting, delayed and running jobs, or None if the leader did not report it."""
     workers: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class StreamReaders:
-    """The answer of `Cluster.readers`."""
+    """The result of `Cluster.readers`."""
 
     groups: Mapping[str, ConsumerGroup] = field(default_factory=dict)
-    """By id, with only the members and positions of this stream."""
+    """The consumer groups by id, with only their members and positions for this stream."""
     cursors: Mapping[str, tuple[ConsumerPosition, ...]] = field(default_factory=dict)
-    """The cursors that belong to no group, by id. The lag counts the messages behind the stored offset."""
+    """The cursors that belong to no group, by id. Their lag counts the messages after the stored offset."""
     subscriptions: tuple[OpenSubscription, ...] = ()
-    """Those on all servers, by partition and age."""
+    """The open subscriptions on all servers, sorted by partition and start time."""
     incomplete: tuple[str, ...] = ()
     """Why readers may be missing. Empty if none are."""
     queues: tuple[QueueReader, ...] = ()
-    """By group and partition."""
+    """The work queues, sorted by group and partition."""
 
 
-class ReaderCalls(GroupCalls):
-    """The call of `client.cluster` for the readers of a stream."""
+class ReaderMethods(GroupMethods):
+    """The method of `Cluster` that lists a stream's readers."""
 
     async def readers(
         self, stream: str, partitions: Sequence[int] = (), *, timeout: float | None = None
     ) -> StreamReaders:
-        """Ask who reads a stream: consumer groups, work queues, cursors, and open subscriptions.
+        """List the consumer groups, work queues, cursors and open subscriptions that read a stream.
 
-        Servers that are gone or too old, and missing rights, raise no error. They are named in `incomplete`.
+        Unreachable or outdated servers and missing permissions raise no error. They are
+        reported in `StreamReaders.incomplete`.
 
         Args:
-            stream: its name.
-            partitions: none for all.
+            partitions: The partitions to include. Defaults to all.
 
         Raises:
-            NotFoundError: there is no such stream or partition.
+            NotFoundError: The stream or partition does not exist.
         """
         request = cluster_pb2.DescribeReadersRequest(stream=stream, partitions=partitions)
         try:
@@ -109,14 +107,14 @@ class ReaderCalls(GroupCalls):
             groups = await self._groups_in(stream, frozenset(partitions), incomplete, timeout)
             cursors = await self._cursors_in(stream, frozenset(partitions), incomplete, timeout)
             return StreamReaders(groups, cursors, (), tuple(incomplete))
-        subscriptions = (value_of(OpenSubscription, each) for each in response.subscriptions)
+        subscriptions = (dataclass_of(OpenSubscription, each) for each in response.subscriptions)
         return StreamReaders(
             {each.group: group_of(each) for each in response.groups},
             {each.cursor: positions_of(each) for each in response.cursors},
             tuple(sorted(subscriptions, key=lambda each: (each.partition, each.since))),
             tuple(response.incomplete),
             tuple(
-                value_of(QueueReader, each, lag=each.lag if each.HasField("lag") else None)
+                dataclass_of(QueueReader, each, lag=each.lag if each.HasField("lag") else None)
                 for each in response.queues
             ),
         )
@@ -124,7 +122,7 @@ class ReaderCalls(GroupCalls):
     async def _groups_in(
         self, stream: str, partitions: Collection[int], incomplete: list[str], timeout: float | None
     ) -> dict[str, ConsumerGroup]:
-        """Pick the groups of a stream from all groups."""
+        """Fetch all groups, and return those that have a position in the stream."""
         try:
             every = await self.groups(timeout=timeout)
         except RpcError as error:
@@ -151,7 +149,7 @@ class ReaderCalls(GroupCalls):
     async def _cursors_in(
         self, stream: str, partitions: Collection[int], incomplete: list[str], timeout: float | None
     ) -> dict[str, tuple[ConsumerPosition, ...]]:
-        """Read the cursors of a stream as a backup does. Their lag is not known."""
+        """Fetch a stream's cursors with the backup call, which does not report their lag."""
         found: defaultdict[str, list[ConsumerPosition]] = defaultdict(list)
         request = cluster_pb2.ExportStreamRequest(stream=stream, partial=True)
         while True:
@@ -166,7 +164,7 @@ class ReaderCalls(GroupCalls):
                 incomplete.append(f"some cursors are not known: {page.problem}")
             for each in page.cursors:
                 wanted = not partitions or each.partition in partitions
-                if wanted and each.offset != -1 and not each.cursor_id.startswith(_OF_GROUPS):
+                if wanted and each.offset != -1 and not each.cursor_id.startswith(_GROUP_CURSOR_PREFIXES):
                     found[each.cursor_id].append(
                         ConsumerPosition(stream, each.partition, max(each.offset, -1))
                     )
@@ -177,7 +175,7 @@ class ReaderCalls(GroupCalls):
 
 
 def _unknown(what: str, method: str, error: RpcError) -> str:
-    """Say why a kind of readers is missing."""
+    """Describe why one kind of readers could not be listed."""
     if isinstance(error, UnsupportedError):
         return f"{what} are not known: the version of the server that answers is too old"
     if isinstance(error, PermissionDeniedError):

@@ -1,7 +1,7 @@
-"""The calls of `client.cluster` about streams: their contents, their settings, and purges.
+"""The stream methods of `client.cluster`: contents, settings and purges.
 
-Invariant: a repeated call changes nothing more than the first. So `purge_stream` first asks which offsets
-there are, and then names them.
+Invariant: a retried call changes nothing more than the first. `purge_stream` therefore first resolves its
+limit to offsets, and then purges up to those offsets.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from typing import Any
 
-from liftbridge.client._cluster.calls import OperatorCalls, Problem, value_of
+from liftbridge.client._cluster.calls import ClusterMethodsBase, Problem, dataclass_of
 from liftbridge.client._streams.stream_subjects import (
     check_edited,
     edit_of_subjects,
@@ -28,10 +28,10 @@ _MILLISECOND = timedelta(milliseconds=1)
 
 @dataclass(frozen=True, slots=True)
 class StreamSettings:
-    """The settings of a stream that are in effect: its own, and for the rest those of the server.
+    """The effective settings of a stream: its own overrides, and otherwise the server's configuration.
 
-    The names are the arguments of `create_stream`. 0 stands for "no limit" or "never". A setting that the
-    server does not know is None.
+    The names are those of the arguments of `create_stream`. 0 means "no limit" or "never". A setting that the
+    server does not support is None.
     """
 
     retention_max_bytes: int | None = None
@@ -55,7 +55,7 @@ class StreamSettings:
     nats_plain: bool | None = None
     nats_zero_suffix: bool | None = None
     own: frozenset[str] = frozenset()
-    """Names of the settings that the stream has for itself. The others follow the server's configuration."""
+    """The names of the settings that the stream overrides. The others follow the server's configuration."""
 
     def overrides(self) -> dict[str, Any]:
         """Return the stream's own settings, as arguments for `create_stream` and `edit_stream`."""
@@ -64,22 +64,22 @@ class StreamSettings:
 
 @dataclass(frozen=True, slots=True)
 class PartitionContents:
-    """The stored offsets of a partition, as its leader knows them."""
+    """The offsets, size and throughput of a partition, as reported by its leader."""
 
     first_offset: int = -1
-    """Offset of the oldest message; -1 if its leader could not be asked."""
+    """The offset of the oldest message, or -1 if the leader is unreachable."""
     next_offset: int = -1
-    """Offset that the next message will get; -1 if its leader could not be asked."""
+    """The offset that the next message will get, or -1 if the leader is unreachable."""
     high_watermark: int = -1
-    """Offset of the last committed message; -1 if there is none or its leader could not be asked."""
+    """The offset of the last committed message, or -1 if there is none or the leader is unreachable."""
     last_received: int = 0
     """Time of the last message in ns since the epoch; 0 if none came since the leader started."""
     problem: Problem | None = None
-    """The reason if it cannot store or read messages."""
+    """Why the partition cannot store or read messages, or None if it can."""
     stream_id: str = ""
-    """UUID of the stream and name of its directory; empty if its leader could not be asked."""
+    """The stream's UUID, which also names its directory, or empty if the leader is unreachable."""
     size_bytes: int | None = None
-    """Bytes of messages on the leader's disk. This and what follows is None when it is not known."""
+    """The size of the messages on the leader's disk. This and the following fields are None if unknown."""
     oldest_time: int | None = None
     """When the oldest message was stored, in ns since the epoch; 0 without messages."""
     newest_time: int | None = None
@@ -91,17 +91,18 @@ class PartitionContents:
     """Messages per second that the leader sent to subscribers in the last minute or two."""
     bytes_out: float | None = None
     mirror_lag: int | None = None
-    """In a mirror: the offsets that its source has committed and it has not. None while it does not copy."""
+    """For a mirror, the number of committed offsets that it is behind its source. None while not copying."""
     mirror_time: int | None = None
-    """In a mirror: it has everything that its source had at this time, in ns; 0 if that is unknown."""
+    """For a mirror, the time in ns up to which it has all messages of its source, or 0 if unknown."""
     erasures: int | None = None
-    """How many offsets `delete_message` has erased so far. It tells a copy that it has too much."""
+    """The number of offsets erased by `delete_message` so far, by which copies detect missed erasures."""
     mirror_state_time: int | None = None
-    """In partition 0 of a mirror: the time of its copy of cursors and queues, in ns; 0 if it has none."""
+    """For partition 0 of a mirror, when cursors and queues were last copied, in ns, or 0 if never."""
 
     @property
     def stored(self) -> int | None:
-        """Number of offsets from the oldest to the newest message; None if its leader could not be asked."""
+        """The number of offsets from the oldest to the newest message, or None if the
+        leader is unreachable."""
         return None if self.next_offset < 0 else self.next_offset - self.first_offset
 
 
@@ -112,50 +113,50 @@ _MEASURES = ("bytes", *_FIELDS[_FIELDS.index("size_bytes") + 1 :])
 
 @dataclass(frozen=True, slots=True)
 class StreamDescription:
-    """A stream, as the leaders of its partitions know it."""
+    """The settings and contents of a stream, as reported by its partition leaders."""
 
     name: str
     settings: StreamSettings | None = None
-    """None when nobody could be asked, or the servers are too old to tell."""
+    """The effective settings, or None if no leader was reachable or the servers are too old."""
     partitions: Mapping[int, PartitionContents] = field(default_factory=dict)
-    """Those whose leaders could be asked, and those without a leader."""
+    """The partitions that have a reachable leader or no leader at all."""
 
 
 @dataclass(frozen=True, slots=True)
 class PurgedPartition:
-    """What a purge has left of a partition."""
+    """The result of a purge in one partition."""
 
     partition: int
     first_offset: int
-    """The lowest offset that it has afterwards; of the next message, if none is left."""
+    """The lowest remaining offset, or the next offset if the partition is now empty."""
     removed: int
-    """So many offsets. Compaction may have removed some of their messages before."""
+    """The number of purged offsets. Compaction may already have removed some of their messages."""
 
 
-class StreamCalls(OperatorCalls):
-    """The calls about streams; the rest of `client.cluster` is in `cluster.py`."""
+class StreamMethods(ClusterMethodsBase):
+    """The stream methods of `Cluster`."""
 
     async def contents(
         self, streams: Sequence[str] = (), *, timeout: float | None = None
     ) -> dict[tuple[str, int], PartitionContents]:
-        """Return the stored offsets of partitions.
+        """Fetch the offsets, size and throughput of partitions.
 
         Args:
-            streams: names of streams; empty for all streams.
+            streams: The names of the streams. Defaults to all.
 
         Returns:
-            The partitions by stream and number. If a leader could not be asked, the offsets are -1.
+            The contents by stream and partition. The offsets are -1 if the leader is unreachable.
         """
         return _contents_of(await self._describe(streams, timeout))
 
     async def streams(
         self, names: Sequence[str] = (), *, timeout: float | None = None
     ) -> dict[str, StreamDescription]:
-        """Ask for the settings and the contents of streams.
+        """Fetch the settings and contents of streams.
 
         Args:
-            names: of the streams; none for all. One that does not exist is missing in the answer. Only for
-                streams that are named here, `oldest_time` is known.
+            names: The names of the streams. Defaults to all. Streams that do not exist are omitted from the
+                result. `oldest_time` is reported only for streams that are named explicitly.
         """
         response = await self._describe(names, timeout)
         partitions: dict[str, dict[int, PartitionContents]] = {}
@@ -201,24 +202,23 @@ class StreamCalls(OperatorCalls):
         remove_subjects: str | Sequence[str] = (),
         timeout: float | None = None,
     ) -> StreamSettings:
-        """Change settings and subjects of a stream, which goes on meanwhile.
+        """Change the settings and subjects of a stream without interrupting it.
+
+        The arguments that are not listed below are those of `create_stream`, and None leaves a setting
+        unchanged. A new compression applies only to new segments. Encryption cannot be changed.
 
         Args:
-            name: of the stream.
-            reset: names of settings that are to follow the server's configuration again.
-            add_subjects: NATS subjects to record, too. The stream has subscribed to them when this returns.
-            remove_subjects: subjects to record no more, but not the first one. Stored messages stay.
-
-        The other arguments are those of `create_stream`; None leaves a setting as it is. Compression applies
-        to files that begin later. Encryption cannot be changed.
+            reset: The names of settings that should follow the server's configuration again.
+            add_subjects: Additional NATS subjects to record. The stream is subscribed when this returns.
+            remove_subjects: Subjects to stop recording, except the first one. Stored messages remain.
 
         Returns:
-            The settings that are in effect afterwards.
+            The effective settings after the change.
 
         Raises:
-            NotFoundError: there is no such stream.
-            InvalidArgumentError: the server refuses a setting or a subject; nothing has changed.
-            UnsupportedError: the server knows only streams with one subject.
+            NotFoundError: The stream does not exist.
+            InvalidArgumentError: The server rejects a setting or subject. Nothing was changed.
+            UnsupportedError: The server supports only one subject per stream.
         """
         settings = cluster_pb2.StreamSettings(**requested(locals()))
         request = cluster_pb2.EditStreamRequest(stream=name, settings=settings, reset=sorted(reset))
@@ -241,30 +241,29 @@ class StreamCalls(OperatorCalls):
         dry_run: bool = False,
         timeout: float | None = None,
     ) -> tuple[PurgedPartition, ...]:
-        """Remove the oldest messages of a stream. Their offsets are not used again.
+        """Remove the oldest messages of a stream. Their offsets are not reused.
 
-        Say one of `before_offset`, `before_time` and `everything`. Messages that are not committed stay, and
-        so do those that come during the call.
+        Pass exactly one of `before_offset`, `before_time` and `everything`. Uncommitted messages, and those
+        that arrive during the call, are kept.
 
         Args:
-            name: of the stream.
-            before_offset: remove messages with lower offsets; or such an offset for each partition.
-            before_time: remove messages that are older.
-            everything: remove all messages.
-            partitions: which ones, none for all.
-            dry_run: remove nothing.
-            timeout: in seconds, for each of the two calls that this takes.
+            before_offset: Remove the messages below this offset, or below an offset for each partition.
+            before_time: Remove the messages that are older than this time.
+            everything: Remove all messages.
+            partitions: The partitions to purge. Defaults to all.
+            dry_run: Only return what would be removed.
+            timeout: Seconds for each of the two underlying calls.
 
         Returns:
-            What is left of each partition, or would be.
+            The new first offset and the number of removed offsets for each partition.
 
         Raises:
-            ValueError: not exactly one limit was given.
-            NotFoundError: there is no such stream or partition.
-            RpcError: FAILED_PRECONDITION if the leader of a partition cannot be asked. Nothing was removed.
+            ValueError: Not exactly one limit was given.
+            NotFoundError: The stream or partition does not exist.
+            RpcError: With FAILED_PRECONDITION, if a partition's leader is unreachable. Nothing was removed.
         """
         if (before_offset is not None) + (before_time is not None) + everything != 1:
-            raise ValueError("say one of before_offset, before_time and everything")
+            raise ValueError("pass exactly one of before_offset, before_time and everything")
         request = cluster_pb2.PurgeStreamRequest(stream=name, partitions=partitions, dry_run=True)
         if isinstance(before_offset, Mapping):
             if partitions:
@@ -282,7 +281,7 @@ class StreamCalls(OperatorCalls):
         planned = await self._purge(request, timeout)
         if dry_run:
             return planned
-        # If this is repeated after a fault, it does not remove what has come in between.
+        # Purge up to fixed offsets, so that a retry does not remove messages that have arrived since.
         request = cluster_pb2.PurgeStreamRequest(
             stream=name,
             partitions=[each.partition for each in planned],
@@ -299,7 +298,8 @@ class StreamCalls(OperatorCalls):
 
 
 def requested(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings among the arguments of a method that are not None, as messages have them."""
+    """Pick the stream settings that are not None from a method's arguments, with
+    durations in milliseconds."""
     found = {name: arguments[name] for name in SETTINGS if arguments.get(name) is not None}
     return {
         name: setting_milliseconds(SETTINGS[name], value) if SETTINGS[name].kind == "duration" else value
@@ -316,7 +316,9 @@ def settings_of(found: Any) -> StreamSettings:
 
 
 def _contents_of(response: Any) -> dict[tuple[str, int], PartitionContents]:
-    problems = {(each.stream, each.partition): value_of(Problem, each.problem) for each in response.problems}
+    problems = {
+        (each.stream, each.partition): dataclass_of(Problem, each.problem) for each in response.problems
+    }
     found = {key: PartitionContents(problem=problem) for key, problem in problems.items()}
     for each in response.streams:
         columns = each.partitions, each.first, each.next, each.high_watermark, each.received
@@ -336,5 +338,5 @@ def _contents_of(response: Any) -> dict[tuple[str, int], PartitionContents]:
 
 
 def _known(column: Sequence[Any], row: int) -> Any:
-    """A value of a partition; None when the leader does not know it, or is too old to tell."""
+    """Return a partition's value from a column, or None if the leader does not know it or is too old."""
     return column[row] if row < len(column) and column[row] >= 0 else None

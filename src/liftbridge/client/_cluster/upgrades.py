@@ -1,51 +1,47 @@
-"""The calls of `client.cluster` that end an upgrade of the servers (docs/operations/upgrading.md).
-
-Tests: tests/cli/test_cli_upgrade.py.
-"""
+"""The methods of `client.cluster` that finish or hold a rolling upgrade (docs/operations/upgrading.md)."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime, timezone
 
-from liftbridge.client._cluster.calls import OperatorCalls, value_of
+from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
 from liftbridge.proto import cluster_pb2
 
 
 @dataclass(frozen=True, slots=True)
 class UpgradeStatus:
-    """How far the upgrade to the release of the answering server has come."""
+    """The progress of the cluster's upgrade to the release of the responding server."""
 
     finished: bool
-    """Whether all its features are in effect. A new cluster starts like that."""
+    """Whether all features of the release are enabled, as they are in a new cluster."""
     feature_level: int
     """The feature level in effect."""
     rollback_version: str
-    """The oldest release to which servers can go back; empty if they cannot."""
+    """The oldest release to which the servers can be rolled back, or empty if there is none."""
     outdated: tuple[str, ...]
     """The servers that still run an older release."""
     held: bool
     finish_time: datetime | None
-    """When it finishes by itself, if all servers are running then. None if it does not."""
+    """When the upgrade finishes automatically, provided that all servers are running, or None if never."""
     disabled: tuple[str, ...]
-    """The guarantees and features that are off until it is finished, for people."""
+    """Descriptions of the guarantees and features that are disabled until the upgrade is finished."""
 
 
 def upgrade_status_of(message: cluster_pb2.UpgradeStatus) -> UpgradeStatus:
-    """Return the value of a message."""
     seconds = message.finish_time // 10**9
     finish_time = datetime.fromtimestamp(seconds, timezone.utc) if seconds else None
-    return value_of(UpgradeStatus, message, finish_time=finish_time)
+    return dataclass_of(UpgradeStatus, message, finish_time=finish_time)
 
 
-class UpgradeCalls(OperatorCalls):
-    """The calls about upgrades."""
+class UpgradeMethods(ClusterMethodsBase):
+    """The upgrade methods of `Cluster`."""
 
     async def finish_upgrade(self, *, timeout: float | None = None) -> UpgradeStatus:
-        """Put the features of the new release into effect, which rules out a rollback. This ends a hold.
+        """Enable the features of the new release, which rules out a rollback and ends any hold.
 
         Raises:
-            RpcError: FAILED_PRECONDITION if a server still runs an older release.
+            RpcError: With FAILED_PRECONDITION, if a server still runs an older release.
         """
         request = cluster_pb2.FinishUpgradeRequest()
         return upgrade_status_of((await self._call("FinishUpgrade", request, timeout)).upgrade)

@@ -1,17 +1,17 @@
-"""One HTTP/2 connection to a server, and the gRPC calls on it. It uses anyio, so it runs on Trio and asyncio.
+"""One HTTP/2 connection to a server and the gRPC calls on it, for Trio and asyncio.
 
-`transport.py` moves the bytes, and `liftbridge.protocol.http2` parses the frames, whose contents go to the
-calls. A task checks whether a silent server still responds. docs/internals/networking.md explains why neither
-purerpc's client nor h2 is used.
+`transport.py` moves the bytes, and `liftbridge.protocol.http2` parses the frames. A keepalive task checks
+whether a silent server still responds. docs/internals/networking.md explains why neither purerpc's client nor
+h2 is used.
 
 Invariants:
-- The window of the connection is renewed when data arrives, and the window of a call when its reader takes
-  messages. So a slow reader delays only its own call, and keeps at most one window in memory, plus one
-  message that exceeds it.
-- When the connection is lost, every call on it ends with `UnavailableError`, and none waits for ever.
-- A call that is abandoned early is reset (RST_STREAM), so the server stops working for it.
-- `may_have_run` of an error is False only if the server cannot have seen the call, or says that it has not
-  run it.
+- The connection's flow control window is replenished when data arrives, but a call's window only when
+  its reader takes messages. A slow reader therefore delays only its own call, and buffers at most one
+  window plus one message.
+- When the connection is lost, every call on it fails with `UnavailableError`.
+- An abandoned call is reset with RST_STREAM, so that the server stops working on it.
+- An error's `may_have_run` is False only if the server cannot have seen the call, or reports that it
+  did not run it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ import anyio
 from liftbridge.client._connections.credentials import Credentials
 from liftbridge.client._connections.header_blocks import (
     NO_TABLE,
-    BlockDecoder,
+    HeaderBlockDecoder,
     is_grpc,
     method_headers,
     status_error,
@@ -56,20 +56,20 @@ from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
-# grpc-go closes connections that get more than two PINGs in shorter intervals than five minutes.
-_POLITE_INTERVAL = 310.0
-_LATE = 0.5  # seconds by which a task wakes up late when the program blocks the event loop
-_SHORTEST_SILENCE = 1.0  # seconds without a byte before a missing answer is blamed on the connection
+# grpc-go closes a connection after more than two PINGs that are less than five minutes apart.
+_GRPC_GO_PING_INTERVAL = 310.0
+_BLOCKED_LOOP_THRESHOLD = 0.5  # a timer that fires this many seconds late indicates a blocked event loop
+_MIN_SILENCE = 1.0  # seconds of silence before a timeout is blamed on the connection
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
-_LAST_ID = http2.MAX_STREAM_ID - 2
-# Calls that last until the client ends them.
-_LASTING = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
-_CHUNK = 256 * 1024  # of one call at a time, so that calls take turns
-_TAKE = 64 * 1024  # messages a reader gets at once
-_TAKE_IN_TURN = 32 * 1024  # bytes that `Call.on_messages` gets; more is worth waking a task
-_WORTH_AN_UPDATE = 1 << 20  # of the connection's window
+_MAX_CALL_ID = http2.MAX_STREAM_ID - 2
+# Long-lived calls, which stay open until the client ends them.
+_LONG_LIVED_METHODS = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
+_SEND_CHUNK_BYTES = 256 * 1024  # bytes that one call writes at a time, so that calls share the connection
+_RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `Call.receive` returns at a time
+_MAX_INLINE_BYTES = 32 * 1024  # above this, waking a task is better than calling `on_messages`
+_WINDOW_UPDATE_THRESHOLD = 1 << 20  # received bytes per WINDOW_UPDATE of the connection
 _LENGTH = struct.Struct(">L")
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
@@ -80,16 +80,16 @@ _STATUS_OF_RESET: dict[int, StatusCode] = {
 
 
 class Call:
-    """One gRPC call. As a context manager, it is reset when the block is left before its end."""
+    """One gRPC call. Used as a context manager, it is cancelled if the block exits before the call ends."""
 
     __slots__ = (
-        "_ahead",
         "_arrived",
         "_connection",
         "_error",
         "_finished",
         "_inbound",
         "_needed",
+        "_precredited",
         "_window_owed",
         "id",
         "is_idle",
@@ -109,21 +109,22 @@ class Call:
         self.send_window = send_window
         self.token = ""
         self.token_is_new = True
-        """Whether the source of the token was asked for this call."""
+        """Whether the token was freshly read from its file or function for this call."""
         self.leading: Mapping[str, str] = NO_METADATA
-        """The headers of the response."""
+        """The response headers."""
         self.trailing: dict[str, str] = {}
-        """The metadata that came with the status."""
+        """The response trailers."""
         self._inbound = bytearray()
-        self._ahead = 0  # bytes of `_inbound` whose window is given back already
+        self._precredited = 0  # bytes of `_inbound` for which the window is already replenished
         self._window_owed = 0
         self.on_messages: Callable[[list[bytes]], bool] | None = None
-        """Takes a few messages as soon as they are read, while `receive` waits; False to leave them to it.
-        It may run outside of a task."""
+        """An optional callback that handles small batches of messages inline while `receive` is waiting. It
+        may run outside a task, and returns False to leave the messages to `receive`."""
         self.is_idle: Callable[[], bool] | None = None
-        """Says that the call expects nothing now, so that a silent server needs no PING."""
+        """An optional callback that returns True while the call expects no response and so
+        needs no keepalive."""
         self._arrived: anyio.Event | None = None
-        self._needed = 0  # bytes that `receive` waits for, 0 while it does not
+        self._needed = 0  # bytes that `receive` is waiting for, or 0 if it is not waiting
         self._finished = False
         self._error: RpcError | None = None
 
@@ -134,7 +135,7 @@ class Call:
         self.cancel()
 
     def cancel(self) -> None:
-        """Leave the call: the server is told to stop. Without effect when it has ended."""
+        """Cancel the call and notify the server. Does nothing if the call has ended."""
         if not self._finished:
             self._connection.reset(self)
             self.end(from_status(StatusCode.CANCELLED, "the call was cancelled"))
@@ -142,33 +143,35 @@ class Call:
     # Sending.
 
     async def send(self, data: bytes | memoryview, *, last: bool = False) -> None:
-        """Send whole length-prefixed messages, waiting while the server or the socket cannot take more.
+        """Send complete length-prefixed messages, waiting while flow control or the socket blocks.
 
         Args:
-            data: the messages; with `last` there may be none.
-            last: nothing comes behind them.
+            data: The messages. May be empty if `last` is set.
+            last: Close the sending side of the call afterwards.
 
         Raises:
-            RpcError: the call has ended; the status says why.
+            RpcError: The call has ended.
         """
         view = memoryview(data)
         position, size = 0, len(view)
         if last and not size and not self._finished:
             self._connection.write_data(self.id, view, last=True)
         while position < size:
-            count = await self._reserve(min(size - position, _CHUNK))
+            count = await self._reserve(min(size - position, _SEND_CHUNK_BYTES))
             end = position + count
             self._connection.write_data(self.id, view[position:end], last=last and end == size)
             position = end
 
     @property
     def room(self) -> int:
-        """Bytes that `send_at_once` takes now."""
+        """The number of bytes that `send_at_once` can currently accept."""
         return 0 if self._finished else min(self.send_window, self._connection.send_room())
 
     def send_at_once(self, data: bytes) -> bool:
-        """Send whole length-prefixed messages if there is room for all of them; False: nothing has happened,
-        and `send` is due. No other task may be sending."""
+        """Send complete length-prefixed messages without waiting. No other task may be sending.
+
+        Returns False, having sent nothing, if they do not all fit. The caller must then use `send`.
+        """
         connection = self._connection
         size = len(data)
         if size > self.room:
@@ -194,24 +197,24 @@ class Call:
     # Receiving.
 
     def feed(self, data: http2.Buffer, padding: int) -> None:
-        """Take the payload of a DATA frame; called by the connection's reader."""
+        """Buffer the payload of a DATA frame for the reader of this call."""
         self._inbound += data
         if padding:
-            self._give_back(padding)
+            self._replenish_window(padding)
         if not self._needed:
             return
         if len(self._inbound) < self._needed:
-            self._give_back_ahead()
-        elif not self._hand_over():
+            self._replenish_early()
+        elif not self._deliver_inline():
             self._wake()
 
     def _wake(self) -> None:
         if self._arrived is not None:
             self._arrived.set()
 
-    def _hand_over(self) -> bool:
-        """Give `on_messages` what has arrived; False when `receive` has to see to the rest."""
-        while self.on_messages is not None and len(self._inbound) <= _TAKE_IN_TURN:
+    def _deliver_inline(self) -> bool:
+        """Pass buffered messages to `on_messages`. Return False if `receive` must handle the rest."""
+        while self.on_messages is not None and len(self._inbound) <= _MAX_INLINE_BYTES:
             messages, size, needed = self._whole_messages()
             if messages:
                 if not self.on_messages(messages):
@@ -221,12 +224,12 @@ class Call:
                 return False
             if len(self._inbound) < needed:
                 self._needed = needed
-                self._give_back_ahead()
+                self._replenish_early()
                 return True
         return False
 
     def end(self, error: RpcError | None, trailing: dict[str, str] | None = None) -> None:
-        """Note how the call has ended, None for OK; called once, by the connection or by `cancel`."""
+        """Mark the call as finished, with `error` None for status OK. Must be called only once."""
         self._finished = True
         self._error = error
         self.trailing = trailing or {}
@@ -234,12 +237,12 @@ class Call:
         self._wake()
 
     async def receive(self) -> list[bytes]:
-        """Return messages that have arrived, at least one; an empty list when the call has ended with OK.
+        """Return at least one message, or an empty list once the call has ended with OK.
 
-        What has arrived is returned before the error that ended the call is raised.
+        Buffered messages are returned before the error that ended the call is raised.
 
         Raises:
-            RpcError: the call ended with another status, or what came is not gRPC.
+            RpcError: The call ended with another status, or the response is not valid gRPC.
         """
         while True:
             messages, size, needed = self._whole_messages()
@@ -247,7 +250,7 @@ class Call:
                 self._consume(size)
                 return messages
             if not needed:
-                self._refuse()
+                self._reject_next_message()
             if self._finished:
                 if self._error is not None:
                     raise self._error
@@ -257,7 +260,7 @@ class Call:
             await self._wait_for(needed)
 
     async def receive_bytes(self, least: int = 1) -> bytearray:
-        """As `receive`, for C code that finds the messages: all bytes, when there are `least` or the end."""
+        """Return all buffered bytes, unparsed, once there are at least `least` or the call has ended."""
         while len(self._inbound) < least and not self._finished:
             await self._wait_for(least)
         if not self._inbound and self._error is not None:
@@ -267,7 +270,7 @@ class Call:
         return received
 
     async def _wait_for(self, size: int) -> None:
-        self._give_back_ahead()
+        self._replenish_early()
         self._needed, self._arrived = size, anyio.Event()
         try:
             await self._arrived.wait()
@@ -275,13 +278,17 @@ class Call:
             self._needed, self._arrived = 0, None
 
     def _whole_messages(self) -> tuple[list[bytes], int, int]:
-        """The next whole messages, the bytes they take, and how many bytes have to be there for the one after
-        them, 0 if it cannot be taken."""
+        """Parse the complete messages at the start of the buffer.
+
+        Returns:
+            The messages, their size in the buffer, and the bytes needed to complete the next message. The
+                last number is 0 if the next message is compressed or too large.
+        """
         inbound = self._inbound
         size = len(inbound)
         messages: list[bytes] = []
         position = 0
-        limit = min(size, _TAKE)
+        limit = min(size, _RECEIVE_BATCH_BYTES)
         unpack = PREFIX.unpack_from
         with memoryview(inbound) as view:
             while size - position >= PREFIX_SIZE:
@@ -297,8 +304,8 @@ class Call:
                     break
         return messages, position, PREFIX_SIZE
 
-    def _refuse(self) -> NoReturn:
-        """Give up the call, whose next message cannot be taken."""
+    def _reject_next_message(self) -> NoReturn:
+        """Cancel the call and raise an error, because its next message is compressed or too large."""
         flag, length = PREFIX.unpack_from(self._inbound)
         self.cancel()
         if flag:
@@ -313,19 +320,19 @@ class Call:
 
     def _consume(self, size: int) -> None:
         del self._inbound[:size]
-        ahead = min(size, self._ahead)
-        self._ahead -= ahead
+        ahead = min(size, self._precredited)
+        self._precredited -= ahead
         if size > ahead:
-            self._give_back(size - ahead)
+            self._replenish_window(size - ahead)
 
-    def _give_back_ahead(self) -> None:
-        """Give back the window of an incomplete message, so that the rest of it can come."""
-        size = len(self._inbound) - self._ahead
+    def _replenish_early(self) -> None:
+        """Replenish the window for an incomplete message, so that the server can send the rest of it."""
+        size = len(self._inbound) - self._precredited
         if size:
-            self._ahead += size
-            self._give_back(size)
+            self._precredited += size
+            self._replenish_window(size)
 
-    def _give_back(self, size: int) -> None:
+    def _replenish_window(self, size: int) -> None:
         self._window_owed += size
         if self._window_owed * 4 >= self._connection.options.stream_window and not self._finished:
             self._connection.write(http2.window_update(self.id, self._window_owed))
@@ -333,7 +340,7 @@ class Call:
 
 
 class Connection:
-    """A connection; made by `open_connection`, alive as long as `run` runs."""
+    """An HTTP/2 connection, created by `open_connection` and served by a task that calls `run`."""
 
     def __init__(
         self,
@@ -348,13 +355,14 @@ class Connection:
         self.options = options
         self.send_window = http2.DEFAULT_WINDOW
         self.lost: str | None = None
-        """Why the connection is over, None while it is not."""
+        """The reason why the connection was closed, or None while it is open."""
         self.draining = False
-        """It takes no new calls."""
+        """Whether the connection has stopped accepting new calls."""
         self.maybe_proxied = False
-        """The peer lacks the HTTP/2 setting of our servers: it is a proxy, the original server or 0.1.0."""
+        """Whether the peer lacks our custom HTTP/2 setting, as do proxies, the Go server
+        and release 0.1.0."""
         self.sending = Wakeup()
-        """Wakes tasks that wait to send: bytes have left, a window has grown, or a call has ended."""
+        """Wakes blocked senders when bytes were sent, a window has grown or a call has ended."""
         self._tls_failed = False
         self._transport = transport
         self._now = current_clock()
@@ -363,25 +371,25 @@ class Connection:
         self._metadata = b"".join(http2.literal(name, value) for name, value in metadata.items())
         self._credentials = credentials
         self._frames = http2.FrameReader(_MAX_FRAME_SIZE)
-        self._decoder = BlockDecoder(_MAX_HEADER_BLOCK)
+        self._decoder = HeaderBlockDecoder(_MAX_HEADER_BLOCK)
         self._calls: dict[int, Call] = {}
-        self._lasting: set[int] = set()  # those of the calls that do not end soon
+        self._long_lived: set[int] = set()  # ids of the open long-lived calls
         self._next_id = 1
-        self._takes_pings = False
-        self._max_calls = 100  # until the server has told
+        self._allows_pings = False
+        self._max_calls = 100  # until the server's SETTINGS arrive
         self._peer_window = http2.DEFAULT_WINDOW
         self._peer_frame_size = http2.DEFAULT_FRAME_SIZE
-        self._block: bytearray | None = None  # while CONTINUATION frames are due
+        self._block: bytearray | None = None  # a header block that awaits CONTINUATION frames
         self._block_call = 0
         self._block_flags = 0
         self._window_owed = 0
         self._written = 0
-        self._settled = anyio.Event()
+        self._handshake_done = anyio.Event()
         self._has_settings = False
-        self._slot = Wakeup()
+        self._slot_freed = Wakeup()
         self.last_received = self._now()
-        """When any byte has come from the server last, on anyio's clock."""
-        self._last_wanted = self.last_received  # when there were no calls last, as far as the keep-alive saw
+        """When data last arrived from the server, on the event loop's clock."""
+        self._last_idle = self.last_received  # when the keepalive last found all calls idle
         self._scope = anyio.CancelScope()
         self._handlers: dict[int, Callable[[int, int, http2.Buffer], None]] = {
             http2.DATA: self._on_data,
@@ -395,10 +403,10 @@ class Connection:
             http2.CONTINUATION: self._on_continuation,
         }
 
-    # Life of the connection.
+    # Lifecycle.
 
     async def run(self) -> None:
-        """Serve the connection until it is lost or closed; raises nothing for what the server does."""
+        """Serve the connection until it is lost or closed. Server errors fail the calls, not this method."""
         self._write_preface()
         try:
             with self._scope:
@@ -410,8 +418,8 @@ class Connection:
             self._transport.close()
 
     async def ready(self) -> None:
-        """Wait for the settings, which only a server sends. Raises UnavailableError if it ends before."""
-        await self._settled.wait()
+        """Wait for the server's SETTINGS frame. Raises UnavailableError if the connection closes first."""
+        await self._handshake_done.wait()
         if self.lost is not None:
             raise (TlsError if self._tls_failed else UnavailableError)(StatusCode.UNAVAILABLE, self.lost)
 
@@ -430,36 +438,36 @@ class Connection:
         )
 
     def close(self, reason: str) -> None:
-        """End the connection and every call on it."""
+        """Close the connection and fail every call on it."""
         if self.lost is not None:
             return
         self.lost = f"the connection to {self.address} is over: {reason}"
         for call in list(self._calls.values()):
             call.end(UnavailableError(StatusCode.UNAVAILABLE, self.lost, may_have_run=True))
-        self._settled.set()
-        self._slot.wake()
+        self._handshake_done.set()
+        self._slot_freed.wake()
         self.sending.wake()
         self._scope.cancel()
 
     def is_silent_since(self, time: float) -> bool:
-        """Whether no byte has come since a request at this time, whose answer is overdue.
+        """Return whether nothing has arrived since `time`, when a request that has now timed out was sent.
 
-        Firewalls and load balancers drop idle connections and tell neither end. The keep-alive notices that
-        only when a publish has used up its time.
+        Firewalls and load balancers drop idle connections without notifying either end. The keepalive would
+        detect that only after a publish has used up its retry time.
         """
-        return self.last_received < min(time, anyio.current_time() - _SHORTEST_SILENCE)
+        return self.last_received < min(time, anyio.current_time() - _MIN_SILENCE)
 
     def retire(self) -> None:
-        """Take no new calls, and end with the last one that is open."""
+        """Stop accepting calls, and close the connection when the last open call ends."""
         self.draining = True
-        self._slot.wake()
+        self._slot_freed.wake()
         if not self._calls:
             self.close("the client has replaced it")
 
     async def _transfer(self) -> None:
         reason = "the server has closed it"
         try:
-            await self._transport.run(self._take, self.sending.wake)
+            await self._transport.run(self._on_received, self.sending.wake)
         except OSError as error:
             reason = words(error)
             self._tls_failed = is_tls(error)
@@ -467,7 +475,7 @@ class Connection:
             reason = f"the server breaks HTTP/2: {failure}"
         self.close(reason)
 
-    def _take(self, received: bytes) -> None:
+    def _on_received(self, received: bytes) -> None:
         self.last_received = self._now()
         if not self._has_settings and is_alert(received):
             self._tls_failed = True
@@ -479,38 +487,38 @@ class Connection:
         for kind, flags, call_id, payload in self._frames.frames(received):
             self._handle(kind, flags, call_id, payload)
 
-    def _give_back(self, size: int) -> None:
+    def _replenish_window(self, size: int) -> None:
         self._window_owed += size
-        if self._window_owed >= _WORTH_AN_UPDATE:
+        if self._window_owed >= _WINDOW_UPDATE_THRESHOLD:
             self.write(http2.window_update(0, self._window_owed))
             self._window_owed = 0
 
     @property
     def ping_interval(self) -> float:
-        """For how long the server may be silent, in seconds, until it is sent a PING."""
+        """Seconds of silence from the server after which the client sends a PING."""
         interval = self.options.keepalive_interval
-        return interval if self._takes_pings else max(interval, _POLITE_INTERVAL)
+        return interval if self._allows_pings else max(interval, _GRPC_GO_PING_INTERVAL)
 
     async def _keep_alive(self) -> None:
-        """Give up a connection whose server says nothing, not even to a PING."""
+        """Ping a silent server, and close the connection if it does not respond."""
         options = self.options
-        await self._settled.wait()
+        await self._handshake_done.wait()
         while True:
-            due = max(self.last_received, self._last_wanted) + self.ping_interval
+            due = max(self.last_received, self._last_idle) + self.ping_interval
             now = anyio.current_time()
             if now < due:
-                # `due` may become earlier.
+                # Wake up periodically, because `ping_interval` can shrink.
                 await anyio.sleep_until(min(due, now + options.keepalive_interval))
                 continue
             if all(call.is_idle is not None and call.is_idle() for call in self._calls.values()):
-                self._last_wanted = anyio.current_time()
+                self._last_idle = anyio.current_time()
                 continue
-            asked = anyio.current_time()
+            pinged_at = anyio.current_time()
             self.write(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
-            await anyio.sleep_until(asked + options.keepalive_timeout)
-            if anyio.current_time() > asked + options.keepalive_timeout + _LATE:
-                continue  # the program has blocked this task, and maybe the reader: the answer may be there
-            if self.last_received < asked:
+            await anyio.sleep_until(pinged_at + options.keepalive_timeout)
+            if anyio.current_time() > pinged_at + options.keepalive_timeout + _BLOCKED_LOOP_THRESHOLD:
+                continue  # the event loop was blocked, so the response may be waiting unread
+            if self.last_received < pinged_at:
                 self.close("the server does not answer any more")
                 return
 
@@ -518,25 +526,25 @@ class Connection:
 
     @property
     def lasting_calls(self) -> int:
-        """The number of open calls that do not end soon."""
-        return len(self._lasting)
+        """The number of open long-lived calls."""
+        return len(self._long_lived)
 
     def has_room(self, *, lasting: bool) -> bool:
-        """Whether a call will find room soon. Lasting calls leave room for one that is short."""
-        return len(self._lasting) < self._max_calls - (lasting and self._max_calls > 1)
+        """Return whether a new call will get a slot soon. Long-lived calls leave one slot for short ones."""
+        return len(self._long_lived) < self._max_calls - (lasting and self._max_calls > 1)
 
     async def call(
         self, method: str, timeout: float | None = None, metadata: Mapping[str, str] = NO_METADATA
     ) -> Call:
-        """Open a call, waiting while the server has no room for one more.
+        """Open a call, waiting while the connection is at the server's limit of concurrent calls.
 
         Args:
-            method: its name in `proto.API`, "Publish"; or its path, which begins with a slash.
-            timeout: what the server is told, in seconds; keeping it is up to the caller.
-            metadata: what else it is told, by lower-case names.
+            method: A method of `proto.API`, such as "Publish", or a full path that starts with a slash.
+            timeout: Seconds to send as `grpc-timeout`. The caller must enforce the timeout itself.
+            metadata: Additional request headers, with lower-case names.
 
         Raises:
-            UnavailableError: the connection takes no calls any more; the call was not sent.
+            UnavailableError: The connection no longer accepts calls. Nothing was sent.
         """
         token, token_is_new = "", True
         if self._credentials is not None:
@@ -545,16 +553,17 @@ class Connection:
             if self.lost is not None or self.draining:
                 reason = self.lost or f"the server at {self.address} is stopping"
                 raise UnavailableError(StatusCode.UNAVAILABLE, reason)
-            if self._next_id >= _LAST_ID:
+            if self._next_id >= _MAX_CALL_ID:
                 self.draining = True
                 continue
-            if method in _LASTING and not self.has_room(lasting=False):
-                # They came at the same time. It would wait for ever, and gets another connection.
-                text = f"the connection to {self.address} has {self._max_calls} calls that do not end"
+            if method in _LONG_LIVED_METHODS and not self.has_room(lasting=False):
+                # Concurrently opened long-lived calls took all slots. Fail instead of waiting forever, so
+                # that the caller retries on another connection.
+                text = f"the connection to {self.address} has {self._max_calls} long-lived calls"
                 raise UnavailableError(StatusCode.UNAVAILABLE, text)
             if len(self._calls) < self._max_calls:
                 break
-            await self._slot.wait()
+            await self._slot_freed.wait()
         block = self._head + method_headers(method, timeout) + self._metadata  # pseudo-headers come first
         if token:
             block += http2.literal(HEADER, f"Bearer {token}")
@@ -564,8 +573,8 @@ class Connection:
         call = Call(self, call_id, method, self._peer_window)
         call.token, call.token_is_new = token, token_is_new
         self._calls[call.id] = call
-        if method in _LASTING:
-            self._lasting.add(call.id)
+        if method in _LONG_LIVED_METHODS:
+            self._long_lived.add(call.id)
         return call
 
     async def unary(
@@ -577,24 +586,17 @@ class Connection:
         *,
         margin: float = 0.0,
     ) -> bytes:
-        """Make a call with one request and one response.
+        """Make a call with one serialized request and return its serialized response. Raises RpcError.
 
-        Args:
-            method: its name.
-            request: the serialized request.
-            timeout: in seconds; the server is told as well.
-            metadata: as for `call`.
-            margin: by how much the server's time is shorter, so that its reason for being late still arrives.
-
-        Raises:
-            RpcError: as `from_status` makes it.
+        The timeout sent to the server is `margin` seconds shorter than `timeout`, so that the server's
+        explanation of a timeout still arrives.
         """
-        told = timeout - margin
+        server_timeout = timeout - margin
         with anyio.move_on_after(timeout):
             try:
-                return await self._ask(method, request, told, metadata)
+                return await self._unary_attempt(method, request, server_timeout, metadata)
             except TokenRefusedError:
-                return await self._ask(method, request, told, metadata)
+                return await self._unary_attempt(method, request, server_timeout, metadata)
         text = f"{method}: no answer from {self.address} in {timeout:g} s"
         if len(self._calls) >= self._max_calls:
             text += (
@@ -603,7 +605,9 @@ class Connection:
             )
         raise from_status(StatusCode.DEADLINE_EXCEEDED, text)
 
-    async def _ask(self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str]) -> bytes:
+    async def _unary_attempt(
+        self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str]
+    ) -> bytes:
         with await self.call(method, timeout, metadata) as call:
             await call.send(message_frame(request), last=True)
             messages: list[bytes] = []
@@ -614,39 +618,39 @@ class Connection:
         return messages[0]
 
     def forget(self, call: Call) -> None:
-        """The call has ended."""
+        """Release the slot of a call that has ended."""
         self._calls.pop(call.id, None)
-        self._lasting.discard(call.id)
+        self._long_lived.discard(call.id)
         self.sending.wake()
-        self._slot.wake()
+        self._slot_freed.wake()
         if self.draining and not self._calls:
             self.close("the server has ended it")
 
     def reset(self, call: Call) -> None:
-        """Tell the server that nobody wants the call any more."""
+        """Send RST_STREAM to cancel a call on the server."""
         self.write(http2.rst_stream(call.id, ErrorCode.CANCEL))
 
     # Writing.
 
     def write(self, frames: bytes) -> None:
-        """Send complete frames soon."""
+        """Queue complete frames for sending."""
         self._written += len(frames)
         self._transport.write(frames)
 
     def write_data(self, call_id: int, data: memoryview, *, last: bool) -> None:
-        """Append DATA frames; the caller has reserved the room."""
+        """Queue DATA frames. The caller must have reserved the flow control window."""
         size, step = len(data), self._peer_frame_size
-        for position in range(0, size or 1, step):  # the end may come without data
+        for position in range(0, size or 1, step):  # END_STREAM may need an empty frame
             end = min(position + step, size)
             flags = http2.END_STREAM if last and end == size else 0
             self.write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
 
     def send_room(self) -> int:
-        """How many bytes of DATA may be written now: the lesser of window and buffer."""
+        """Return how many bytes of DATA both the connection's window and its send buffer allow."""
         return min(self.send_window, self.options.write_buffer - self._transport.unsent)
 
     async def flushed(self) -> None:
-        """Wait until the socket has what was written so far, or the connection is lost."""
+        """Wait until all queued bytes are written to the socket, or the connection is lost."""
         wanted = self._written
         while self._written - self._transport.unsent < wanted and self.lost is None:
             await self.sending.wait()
@@ -655,17 +659,17 @@ class Connection:
 
     def _handle(self, kind: int, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if self._block is not None and (kind != http2.CONTINUATION or call_id != self._block_call):
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "another frame inside of a header block")
+            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "another frame inside a header block")
         handler = self._handlers.get(kind)
         if handler is not None:
             handler(flags, call_id, payload)
 
     def _on_data(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         size = len(payload)
-        self._give_back(size)
+        self._replenish_window(size)
         call = self._calls.get(call_id)
         if call is None:
-            return  # it was cancelled
+            return  # the call was cancelled
         data = http2.without_padding(flags, payload)
         call.feed(data, size - len(data))
         if flags & http2.END_STREAM:
@@ -688,14 +692,14 @@ class Connection:
 
     def _on_header_block(self) -> None:
         assert self._block is not None
-        # Whoever it is for: the compression state depends on it.
+        # Decode the block even for a cancelled call, to keep the HPACK table in sync.
         headers = self._decoder.decode(bytes(self._block))
         self._block = None
         call = self._calls.get(self._block_call)
         if call is None:
             return
         if self._block_flags & http2.END_STREAM:
-            if self.maybe_proxied and call.method in _LASTING:
+            if self.maybe_proxied and call.method in _LONG_LIVED_METHODS:
                 self.reset(call)  # our side may still be open, and would count towards the proxy's limit
             self._end(call, headers)
         elif headers.get(":status") != "200" or not is_grpc(headers):
@@ -705,12 +709,12 @@ class Connection:
             call.leading = headers
 
     def _end(self, call: Call, trailers: dict[str, str]) -> None:
-        """The server has ended a call; its trailers tell how."""
+        """Finish a call with the status in the server's trailers."""
         head = dict(call.leading) or trailers
-        error = status_error(head, trailers, streaming=call.method in _LASTING)
+        error = status_error(head, trailers, streaming=call.method in _LONG_LIVED_METHODS)
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
             self._credentials.note_refusal(call.token)
-            if not call.token_is_new or call.leading:  # it was valid when the call began
+            if not call.token_is_new or call.leading:  # the token may have been renewed since
                 error = TokenRefusedError(StatusCode.UNAVAILABLE, error.message)
         call.end(error, trailers)
 
@@ -735,14 +739,14 @@ class Connection:
             settings.setdefault(http2.SETTINGS_MAX_CONCURRENT_STREAMS, http2.MAX_STREAM_ID)  # no limit
             self.maybe_proxied = http2.SETTINGS_TAKES_PINGS not in settings
             self._has_settings = True
-            self._settled.set()
+            self._handshake_done.set()
         for name, value in settings.items():
             if name == http2.SETTINGS_MAX_FRAME_SIZE:
                 self._peer_frame_size = min(value, _MAX_FRAME_SIZE)
             elif name == http2.SETTINGS_HEADER_TABLE_SIZE and value < http2.DEFAULT_TABLE_SIZE:
-                self._head = NO_TABLE + self._head.removeprefix(NO_TABLE)  # repeating it is harmless
+                self._head = NO_TABLE + self._head.removeprefix(NO_TABLE)  # harmless to repeat
             elif name == http2.SETTINGS_TAKES_PINGS:
-                self._takes_pings = value == 1
+                self._allows_pings = value == 1
             elif name == http2.SETTINGS_MAX_CONCURRENT_STREAMS:
                 self._max_calls = value
             elif name == http2.SETTINGS_INITIAL_WINDOW_SIZE:
@@ -750,17 +754,17 @@ class Connection:
                     call.send_window += value - self._peer_window
                 self._peer_window = value
         self.write(http2.SETTINGS_ACK)
-        self._slot.wake()
+        self._slot_freed.wake()
         self.sending.wake()
 
     def _on_push_promise(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a push, which was declined")
+        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a PUSH_PROMISE frame, although push is disabled")
 
     def _on_ping(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) != 8:
             raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes")
         if not flags & http2.ACK:
-            self._takes_pings = self._takes_pings or payload == http2.LIVE_PING
+            self._allows_pings = self._allows_pings or payload == http2.LIVE_PING
             self.write(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
 
     def _on_goaway(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
@@ -770,9 +774,9 @@ class Connection:
         text = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"
         self.draining = True
         for call in list(self._calls.values()):
-            if call.id > last:  # never looked at, so it is safe elsewhere
+            if call.id > last:  # the server never processed this call, so a retry is safe
                 call.end(UnavailableError(StatusCode.UNAVAILABLE, f"{self.address} takes no calls: {text}"))
-        self._slot.wake()
+        self._slot_freed.wake()
         if not self._calls:
             self.close(text)
 
@@ -792,13 +796,14 @@ async def open_connection(
     credentials: Credentials | None = None,
     metadata: Mapping[str, str] = NO_METADATA,
 ) -> Connection:
-    """Connect to "host:port"; the caller then runs `Connection.run`. Each call carries `credentials` and
-    `metadata`.
+    """Connect to "host:port". The caller must then run `Connection.run`.
+
+    Every call on the connection carries `credentials` and `metadata`.
 
     Raises:
-        UnavailableError: the server cannot be reached.
-        TlsError: TLS has failed, or the credentials would cross the network in plain text.
-        ValueError: the address is not of the form host:port.
+        UnavailableError: The server cannot be reached.
+        TlsError: TLS failed, or the credentials would cross the network unencrypted.
+        ValueError: The address is not of the form host:port.
     """
     host, port = split_address(address)
     with ExitStack() as on_failure:
@@ -830,7 +835,7 @@ def scheme_of(tls: ssl.SSLContext | None) -> str:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Take "host:port" apart; IPv6 addresses stand in brackets. Raises ValueError for another form."""
+    """Split "host:port", with IPv6 addresses in brackets. Raises ValueError for any other form."""
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65536:

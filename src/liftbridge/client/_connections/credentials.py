@@ -1,14 +1,14 @@
-"""The token of a client, which may change while the client runs.
+"""The client's token, which may be renewed while the client runs.
 
-Tokens are short-lived where an agent renews them. So a token may come from a file or a function. A file is
-read again when it has changed. A function is called again when a server has refused its last token.
+Short-lived tokens come from a file or a function. A file is reread when it changes, and a function is called
+again when a server rejects its last token.
 
-A server that refuses a token does not say whether it has expired or was always wrong. So a refused call is
-repeated with what the source gives now, and if that is the same token, the refusal is the result.
+A server does not say whether a rejected token has expired or was never valid. A rejected call is therefore
+retried with a freshly fetched token, and fails if that one is rejected too.
 
 Invariants:
-- A file that cannot be used leaves the last token in use.
-- No error and no log line has the token.
+- If the file becomes unusable, the last token stays in use.
+- The token never appears in errors or log lines.
 """
 
 from __future__ import annotations
@@ -27,24 +27,27 @@ from liftbridge.util.file_watch import FileState, state_of
 from liftbridge.util.limited_files import read_limited
 
 Token = str | Path | Callable[[], str | Awaitable[str]]
-"""A token, a file that has it, or a function that returns it."""
+"""A token, the path of a file that contains one, or a function that returns one."""
 
-_LOOK_SECONDS = 1.0
-_MAX_BYTES = 4 * MAX_CHARACTERS + 1024  # in any encoding, with a comment of a few lines behind it
+_FILE_POLL_INTERVAL = 1.0
+_MAX_FILE_BYTES = 4 * MAX_CHARACTERS + 1024  # allows for any encoding and a short comment after the token
 
 logger = logging.getLogger("liftbridge.client")
 
 
 class Credentials:
-    """Gives each call its token. Raises OSError for an unreadable file, ValueError for what is no token."""
+    """The provider of each call's token.
+
+    Raises OSError for an unreadable file, ValueError for a bad token.
+    """
 
     def __init__(self, source: Token) -> None:
         self._source = source
         self._token = ""
-        self._refused = False  # the token is not valid any more
+        self._refused = False  # a server has rejected the current token
         self._state: FileState | None = None
-        self._next_look = 0.0
-        self._turn = anyio.Lock()
+        self._next_poll = 0.0
+        self._lock = anyio.Lock()
         if isinstance(source, str):
             self._token = check_credentials(source)
         elif isinstance(source, Path):
@@ -53,50 +56,47 @@ class Credentials:
 
     @property
     def renewable(self) -> bool:
-        """Whether there may be another token later."""
+        """Whether the token comes from a file or function, and so can change."""
         return not isinstance(self._source, str)
 
     def for_another_loop(self) -> Credentials:
-        """Credentials for an event loop in another thread, where the function may not be called."""
+        """Return credentials for another thread's event loop, which must not call the token function."""
         return Credentials(self._source if isinstance(self._source, (str, Path)) else self._token)
 
-    def _at_hand(self) -> tuple[str, bool] | None:
-        """As `current`, but None if the function has to be called."""
+    def _cached(self) -> tuple[str, bool] | None:
+        """Return the result of `current`, or None if that requires calling the token function."""
         if isinstance(self._source, str):
             return self._token, True
         if isinstance(self._source, Path):
-            looked = self._look(self._source)
-            return self._token, looked
+            polled = self._poll_file(self._source)
+            return self._token, polled
         return None if self._refused or not self._token else (self._token, False)
 
     async def current(self) -> tuple[str, bool]:
-        """Return the token for a new call, and whether it comes from the source just now.
+        """Return the token for a new call, and whether it was freshly fetched from its source.
 
-        Raises UnauthenticatedError when the function gives none.
+        Raises UnauthenticatedError if the token function fails.
         """
-        if (token := self._at_hand()) is not None:
+        if (token := self._cached()) is not None:
             return token
         assert callable(self._source)
-        async with self._turn:
-            asked = self._refused or not self._token
-            if asked:
-                self._token = await self._called(self._source)
+        async with self._lock:
+            needs_refresh = self._refused or not self._token
+            if needs_refresh:
+                self._token = await self._call_function(self._source)
                 self._refused = False
-            return self._token, asked
+            return self._token, needs_refresh
 
     def note_refusal(self, token: str) -> None:
-        """A server has refused this token: ask the source for the next call."""
+        """Record that a server rejected `token`, so that the next call fetches a fresh one."""
         self._refused = self._refused or token == self._token
 
-    def _look(self, path: Path) -> bool:
-        """Read the file if it has changed, and return whether its state was looked at.
-
-        That blocks, for as long as reading a small file takes.
-        """
+    def _poll_file(self, path: Path) -> bool:
+        """Reread the file if it has changed, and return whether it was checked. Blocks briefly."""
         now = time.monotonic()
-        if now < self._next_look and not self._refused:
+        if now < self._next_poll and not self._refused:
             return False
-        self._next_look = now + _LOOK_SECONDS
+        self._next_poll = now + _FILE_POLL_INTERVAL
         self._refused = False
         state = state_of(path)
         if state != self._state:
@@ -109,7 +109,7 @@ class Credentials:
         return True
 
     @staticmethod
-    async def _called(function: Callable[[], str | Awaitable[str]]) -> str:
+    async def _call_function(function: Callable[[], str | Awaitable[str]]) -> str:
         try:
             given = function()
             return check_credentials(await given if inspect.isawaitable(given) else given)
@@ -119,5 +119,5 @@ class Credentials:
 
 
 def read_token(path: Path) -> str:
-    """Return the token in a file. Raises OSError and ValueError, without the token."""
-    return credentials_in(read_limited(path, _MAX_BYTES))
+    """Read a token from a file. Raises OSError and ValueError, whose messages omit the token."""
+    return credentials_in(read_limited(path, _MAX_FILE_BYTES))

@@ -1,8 +1,9 @@
-"""The header blocks of gRPC calls: encodes those of requests, and decodes and interprets those of responses.
+"""Encoding of gRPC request headers, and decoding of response headers and trailers.
 
-Most calls have the same blocks, and HPACK in Python takes longer than the rest of a call. So blocks are kept.
+Most calls have identical header blocks, and HPACK in Python takes longer than the rest of a call, so
+blocks are cached.
 
-Invariant: a decoded block is used again only while the table of the decoder stays the same.
+Invariant: a cached decoded block is reused only while the decoder's dynamic table is unchanged.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from liftbridge.client.errors import RpcError, StatusCode, from_status
 from liftbridge.protocol import http2, reasons
 from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
 
-_MOST_DECODED = 16
+_MAX_CACHED_BLOCKS = 16
 
 _REGULAR_HEADERS = (
     http2.literal("te", "trailers")
@@ -27,12 +28,12 @@ _REGULAR_HEADERS = (
 )
 
 NO_TABLE = b"\x20"
-"""Begins a header block, and says that no dynamic table is used. Required once the peer has made the table
-smaller (RFC 7541, 4.2)."""
+"""A header block prefix that sets the dynamic table size to 0. It is required once the peer has reduced the
+table size (RFC 7541, 4.2)."""
 
 
-class BlockDecoder:
-    """Decodes the header blocks of one connection, in their order."""
+class HeaderBlockDecoder:
+    """A caching HPACK decoder for one connection, which must get the header blocks in order."""
 
     def __init__(self, max_bytes: int) -> None:
         self._decoder = Decoder(max_header_list_size=max_bytes)
@@ -48,7 +49,7 @@ class BlockDecoder:
         except (HPACKError, IndexError, TypeError, ValueError) as error:
             text = f"headers cannot be decoded: {error}"
             raise ConnectionFailure(ErrorCode.COMPRESSION_ERROR, text) from None
-        if self._table() != before or len(self._decoded) >= _MOST_DECODED:
+        if self._table() != before or len(self._decoded) >= _MAX_CACHED_BLOCKS:
             self._decoded.clear()
         else:
             self._decoded[block] = headers.copy()
@@ -61,7 +62,7 @@ class BlockDecoder:
 
 @lru_cache(maxsize=64)
 def method_headers(method: str, timeout: float | None) -> bytes:
-    """Return the path of a call, and the regular headers that every call has."""
+    """Encode the path and timeout of a call, followed by the headers that every call has."""
     block = http2.literal(":path", method if method.startswith("/") else f"/proto.API/{method}")
     if timeout is not None:
         block += http2.literal("grpc-timeout", _timeout(timeout))
@@ -69,20 +70,20 @@ def method_headers(method: str, timeout: float | None) -> bytes:
 
 
 def _timeout(seconds: float) -> str:
-    """A grpc-timeout: at most eight digits and a unit. Never 0, which would be over before it began."""
+    """Format a `grpc-timeout`: at most eight digits and a unit, and never 0, which would expire at once."""
     milliseconds = max(1, round(seconds * 1000))
     return f"{milliseconds}m" if milliseconds < 100_000_000 else f"{min(round(seconds), 99_999_999)}S"
 
 
 def is_grpc(headers: dict[str, str]) -> bool:
-    """Whether a response comes from a gRPC server."""
+    """Return whether a response has the content type of gRPC."""
     return headers.get("content-type", "").startswith("application/grpc")
 
 
 def status_error(
     head: dict[str, str], trailers: dict[str, str], *, streaming: bool = False
 ) -> RpcError | None:
-    """What the end of a response means, None for OK. `streaming` calls last until the client ends them."""
+    """Return the error for a finished response, or None for OK. `streaming` marks long-lived calls."""
     text = urllib.parse.unquote(trailers.get("grpc-message", ""))
     status = trailers.get("grpc-status", "")
     if status.isdecimal():

@@ -1,14 +1,14 @@
-"""Keeps connections to the leaders of the partitions that a client publishes to.
+"""Direct connections to the leaders of the partitions that a client publishes to.
 
-Any server takes a message, but the leader stores it sooner. So the leader is a shortcut and never a need:
-clients behind one proxy or port forward cannot reach it, and what they know of it may be outdated.
+Any server accepts a message, but the leader stores it sooner. These connections are only an optimization:
+clients behind a proxy or port forward cannot reach the leader, and cached leadership may be stale.
 
 Invariants:
-- No publish waits for metadata or for a connection to a leader. Tasks of the client get both meanwhile.
-- Only numbered messages (`numbering.py`) use these connections. So a connection may be given up at any time:
-  its messages are sent again through any server, and stored once.
-- A server gets messages only after it has shown that it has the same stream. Behind a port forward, the
-  address of a leader may belong to another cluster.
+- A publish never waits for metadata or for a connection to a leader. Background tasks obtain both.
+- Only messages with sequence numbers use these connections, so a connection can be dropped at any time. Its
+  messages are resent through any server and still stored only once.
+- A server receives messages only after it has shown that it has the same stream. Behind a port forward, a
+  leader's address may belong to another cluster.
 """
 
 from __future__ import annotations
@@ -21,74 +21,75 @@ from dataclasses import dataclass, field, replace
 import anyio
 
 from liftbridge.client._connections.connection import Connection
-from liftbridge.client._connections.pool import Pool
+from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Metadata, StreamInfo, metadata_of
 from liftbridge.proto import api_pb2
+from liftbridge.util.backoff import Backoff
 
-_REFRESH = 2.0  # seconds for which the leaders of a stream count as known
-_FIRST_PAUSE = 1.0  # for which a leader gets no messages after a fault; doubled while faults go on
-_LONGEST_PAUSE = 30.0
-# A leader that owes acks and is silent gets a PING, and is given up without an answer to that.
-_PING_AFTER = 0.5
+_REFRESH_INTERVAL = 2.0  # seconds for which the leaders of a stream are cached
+_FIRST_BACKOFF = 1.0  # seconds to avoid a leader after a failure; doubles while failures continue
+_MAX_BACKOFF = 30.0
+# A leader that stays silent while acks are pending is pinged, and disconnected if it does not respond.
+_PING_INTERVAL = 0.5
 _PING_TIMEOUT = 1.0
-_MOST_STREAMS = 10_000
+_MAX_CACHED_STREAMS = 10_000
 
 logger = logging.getLogger("liftbridge.client")
 
-Call = Callable[[str, bytes, float], Awaitable[bytes]]
-"""Makes a call at any server, given its method, request and timeout."""
+UnaryCall = Callable[[str, bytes, float], Awaitable[bytes]]
+"""A function that sends a unary call to any server, given the method, request and timeout."""
 
 
 @dataclass(slots=True)
-class _Stream:
-    due: float  # when to ask for its leaders
+class _StreamLeaders:
+    due: float  # when to refresh the leaders
     info: StreamInfo | None = None
-    addresses: dict[int, str] = field(default_factory=dict)  # of the leaders, by partition
+    addresses: dict[int, str] = field(default_factory=dict)  # leader address by partition
     avoided_until: float = -math.inf
 
 
 @dataclass(slots=True)
-class _Server:
+class _LeaderConnectionState:
     connection: Connection | None = None
     connecting: bool = False
     avoided_until: float = -math.inf
-    pause: float = _FIRST_PAUSE
+    backoff: Backoff = field(default_factory=lambda: Backoff(_FIRST_BACKOFF, _MAX_BACKOFF))
 
 
-class Leaders:
-    """The leaders that a client knows, and its connections to them.
+class LeaderConnections:
+    """A client's cache of partition leaders, and its connections to them.
 
     Attributes:
-        alone: whether the cluster had one server at the last look. Then that one leads everything.
+        alone: Whether the latest metadata listed only one server, which then leads every partition.
     """
 
-    def __init__(self, pool: Pool, options: Options, call: Call) -> None:
-        impatient = replace(options, keepalive_interval=_PING_AFTER, keepalive_timeout=_PING_TIMEOUT)
-        self._pool = Pool(pool.tasks, pool.tls, impatient, pool.credentials)
+    def __init__(self, pool: ConnectionPool, options: Options, call: UnaryCall) -> None:
+        fast_keepalive = replace(options, keepalive_interval=_PING_INTERVAL, keepalive_timeout=_PING_TIMEOUT)
+        self._pool = ConnectionPool(pool.tasks, pool.tls, fast_keepalive, pool.credentials)
         self._options = options
         self._call = call
-        self._streams: dict[str, _Stream] = {}
-        self._servers: dict[str, _Server] = {}
-        self._wanted: dict[str, _Stream] = {}  # those to ask for
-        self._asking = False
+        self._streams: dict[str, _StreamLeaders] = {}
+        self._servers: dict[str, _LeaderConnectionState] = {}
+        self._stale: dict[str, _StreamLeaders] = {}  # streams whose leaders need a refresh
+        self._refreshing = False
         self.alone = True
 
     def connection(self, stream: str, partition: int) -> Connection | None:
-        """Return the connection to the leader of a partition. None: use any server for now.
+        """Return the connection to a partition's leader, or None to use any server.
 
         Raises ClientClosedError.
         """
         now = self._pool.tasks.now()
         known = self._stream(stream, now)
         if now >= known.due:
-            self._ask_soon(stream, known)
+            self._schedule_refresh(stream, known)
         address = known.addresses.get(partition)
         if address is None or now < known.avoided_until:
             return None
         self._pool.tasks.check_loop()
-        server = self._servers.get(address) or self._servers.setdefault(address, _Server())
+        server = self._servers.get(address) or self._servers.setdefault(address, _LeaderConnectionState())
         if server.connecting or now < server.avoided_until:
             return None
         connection = server.connection
@@ -99,64 +100,65 @@ class Leaders:
         return None
 
     def failed(self, address: str) -> None:
-        """Messages through this leader got no acks: let them go through any server for a while."""
+        """Avoid a leader for a while, because messages sent to it got no acks."""
         server, now = self._servers[address], anyio.current_time()
         if now < server.avoided_until:
-            return  # other messages have met the same fault
-        again = now < server.avoided_until + _LONGEST_PAUSE
-        server.pause = min(2 * server.pause, _LONGEST_PAUSE) if again else _FIRST_PAUSE
-        server.avoided_until = now + server.pause
+            return  # this failure was already reported for another message
+        if now >= server.avoided_until + _MAX_BACKOFF:
+            server.backoff.reset()
+        server.avoided_until = now + server.backoff.next_delay()
 
     def avoid(self, stream: str) -> None:
-        """A message without an ack goes through any server. Later ones follow it, and do not overtake it."""
+        """Bypass a stream's leaders for a while, so that no message overtakes one sent without an ack."""
         now = anyio.current_time()
         self._stream(stream, now).avoided_until = now + self._options.retry_timeout
 
     def forget(self, stream: str) -> None:
-        """What is known of a stream has proved wrong, or has changed."""
+        """Drop the cached leaders of a stream."""
         known = self._streams.get(stream)
         if known is not None and known.addresses:
             known.addresses, known.due = {}, -math.inf
 
     def close(self) -> None:
-        """End the connections."""
         self._pool.close()
 
-    def _stream(self, name: str, now: float) -> _Stream:
+    def _stream(self, name: str, now: float) -> _StreamLeaders:
         known = self._streams.get(name)
         if known is None:
-            if len(self._streams) >= _MOST_STREAMS:
+            if len(self._streams) >= _MAX_CACHED_STREAMS:
                 del self._streams[next(iter(self._streams))]
-            known = _Stream(now + self._options.metadata_interval if self.alone else now)
+            known = _StreamLeaders(now + self._options.metadata_interval if self.alone else now)
             self._streams[name] = known
         return known
 
-    def _ask_soon(self, name: str, known: _Stream) -> None:
+    def _schedule_refresh(self, name: str, known: _StreamLeaders) -> None:
         self._pool.tasks.check_loop()
-        if not self._asking:
-            self._pool.tasks.start_soon(self._ask)
-            self._asking = True
-        self._wanted[name] = known
+        if not self._refreshing:
+            self._pool.tasks.start_soon(self._refresh)
+            self._refreshing = True
+        self._stale[name] = known
         known.due = math.inf
 
-    async def _ask(self) -> None:
-        """Ask for the leaders of the wanted streams, for many in one call."""
-        while self._wanted:
-            wanted, self._wanted = self._wanted, {}
+    async def _refresh(self) -> None:
+        """Fetch the leaders of all stale streams, batched into as few calls as possible."""
+        while self._stale:
+            stale, self._stale = self._stale, {}
             try:
-                raw = await self._call("FetchMetadata", _request(*wanted), self._options.timeout)
-            except LiftbridgeError as error:  # if it concerns messages as well, their calls report it
-                logger.debug("the leaders of streams stay unknown: %s", error)
+                raw = await self._call("FetchMetadata", _request(*stale), self._options.timeout)
+            except LiftbridgeError as error:  # if publishes are affected too, they report the error
+                logger.debug("cannot fetch the partition leaders: %s", error)
             else:
-                self._learn(wanted, _decode(raw))
-            due = anyio.current_time() + (self._options.metadata_interval if self.alone else _REFRESH)
-            for known in wanted.values():
+                self._update(stale, _decode(raw))
+            due = anyio.current_time() + (
+                self._options.metadata_interval if self.alone else _REFRESH_INTERVAL
+            )
+            for known in stale.values():
                 known.due = due
-        self._asking = False
+        self._refreshing = False
 
-    def _learn(self, wanted: dict[str, _Stream], found: Metadata) -> None:
+    def _update(self, stale: dict[str, _StreamLeaders], found: Metadata) -> None:
         self.alone = len(found.brokers) == 1
-        for name, known in wanted.items():
+        for name, known in stale.items():
             known.info = found.streams.get(name)
             partitions = {} if known.info is None or self.alone else known.info.partitions
             known.addresses = {
@@ -165,16 +167,16 @@ class Leaders:
                 if partition.leader in found.brokers
             }
 
-    async def _connect(self, address: str, server: _Server, stream: StreamInfo) -> None:
+    async def _connect(self, address: str, server: _LeaderConnectionState, stream: StreamInfo) -> None:
         server.connection = None
         try:
             connection = await self._pool.get(address, lasting=True)
             raw = await connection.unary("FetchMetadata", _request(stream.name), self._options.timeout)
-        except (LiftbridgeError, ValueError) as error:  # ValueError: what it advertises is no address
+        except (LiftbridgeError, ValueError) as error:  # ValueError: a malformed advertised address
             problem = str(error)
         else:
-            there = _decode(raw).streams.get(stream.name)
-            if there is not None and there.creation_timestamp == stream.creation_timestamp:
+            remote = _decode(raw).streams.get(stream.name)
+            if remote is not None and remote.creation_timestamp == stream.creation_timestamp:
                 server.connection = connection
                 return
             problem = f"the server there does not have this stream {stream.name!r}"

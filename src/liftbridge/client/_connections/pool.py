@@ -1,13 +1,12 @@
-"""Keeps the connections of a client: one for each address, and more if its calls need them.
+"""The connection pool of a client: one connection per address, and more when calls need them.
 
-Servers and proxies limit the calls on a connection, and a subscription is a call that does not end. When the
-subscriptions have taken a connection, the next one gets another.
+Servers and proxies limit the concurrent calls on a connection, and a subscription is a long-lived call. When
+subscriptions have filled a connection, the next one opens another.
 
-Behind a proxy, a subscription that is not being read can block every call on its connection, as it does with
-HAProxy. So subscriptions and workers get connections of their own there, and share them only above a limit.
+Behind a proxy such as HAProxy, a subscription that is not being read can block every call on its connection.
+Subscriptions and workers therefore get dedicated connections there, and share them only above a limit.
 
-The connections run in the tasks of the client. All callers that request the same address at the same
-time wait for the same connection.
+Concurrent requests for the same address wait for the same connection attempt.
 """
 
 from __future__ import annotations
@@ -20,19 +19,19 @@ import anyio
 
 from liftbridge.client._connections.connection import NO_METADATA, Connection, open_connection
 from liftbridge.client._connections.credentials import Credentials
-from liftbridge.client._util.background import Background
+from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
 
-_MAX_RESERVED = 16  # connections for lasting calls to one proxy, before these calls share them
+_MAX_RESERVED = 16  # dedicated connections per proxy, before long-lived calls share them
 
 
-class Pool:
-    """The connections of a client. All their calls carry `metadata`."""
+class ConnectionPool:
+    """A client's connections by address. Every call on them carries `metadata`."""
 
     def __init__(
         self,
-        tasks: Background,
+        tasks: BackgroundTaskGroup,
         tls: ssl.SSLContext | None,
         options: Options,
         credentials: Credentials | None = None,
@@ -44,26 +43,26 @@ class Pool:
         self.credentials = credentials
         self._options = options
         self._connections: dict[str, list[Connection]] = {}
-        self._reserved: weakref.WeakSet[Connection] = weakref.WeakSet()  # opened for lasting calls
+        self._reserved: weakref.WeakSet[Connection] = weakref.WeakSet()  # opened for long-lived calls
         self._locks: dict[str, anyio.Lock] = {}
         self._closed = False
 
-    def at_hand(self, address: str, *, lasting: bool = False) -> Connection | None:
-        """As `get`, but None if there is no such connection yet."""
+    def get_if_open(self, address: str, *, lasting: bool = False) -> Connection | None:
+        """Return an open connection that has room for a call, or None."""
         self.tasks.check_loop()
         if self._closed:
-            raise ClientClosedError("the client is closed: use it inside of its `async with` block")
+            raise ClientClosedError("the client is closed: use it inside its `async with` block")
         return self._with_room(address, lasting=lasting)
 
     async def get(self, address: str, *, lasting: bool = False) -> Connection:
-        """Return a connection that takes calls; `lasting` ones, such as subscriptions, leave room for others.
+        """Return a connection that has room for a call, opening one if necessary.
 
         Raises:
-            UnavailableError: the server cannot be reached.
-            TlsError: TLS with it failed.
-            ClientClosedError: the client is closed.
+            UnavailableError: The server cannot be reached.
+            TlsError: The TLS handshake failed.
+            ClientClosedError: The client is closed.
         """
-        connection = self.at_hand(address, lasting=lasting)
+        connection = self.get_if_open(address, lasting=lasting)
         if connection is not None:
             return connection
         async with self._locks.setdefault(address, anyio.Lock()):
@@ -87,7 +86,7 @@ class Pool:
 
     async def _open(self, address: str, *, lasting: bool) -> Connection:
         connection = await open_connection(address, self.tls, self._options, self.credentials, self._metadata)
-        # From here on the client's tasks own it, so that giving up the wait leaks nothing.
+        # A background task owns the connection from here on, so cancelling this wait leaks nothing.
         try:
             self.tasks.start_soon(connection.run)
         except ClientClosedError:
@@ -100,10 +99,10 @@ class Pool:
                 await connection.ready()
                 ready = True
         finally:
-            if not ready:  # also if the caller has given up: nobody would use it
+            if not ready:  # also on cancellation, since the connection is not in the pool yet
                 connection.close("it sends no HTTP/2 settings")
         if not ready:
-            await connection.ready()  # raises why
+            await connection.ready()  # raises the reason for the failure
         if lasting:
             self._reserved.add(connection)
         others = self._connections.get(address, ())
@@ -111,7 +110,7 @@ class Pool:
         return connection
 
     def close(self) -> None:
-        """End every connection, and with them every call."""
+        """Close every connection, which fails all open calls."""
         self._closed = True
         for connections in self._connections.values():
             for connection in connections:

@@ -1,36 +1,37 @@
-"""Turns what an HTTP/2 proxy does to a call into an error that names the proxy's limit.
+"""Translation of HTTP/2 proxy failures into errors that name the likely proxy limit.
 
-A proxy answers with an HTTP status while the response has not begun, and resets the call afterwards. It does
-the same when it loses the server, so most of these errors are UNAVAILABLE, and callers retry them. A reset
-has no text, so its error can only list the usual causes. docs/operations/proxies.md has configurations
-without these limits.
-
-Tests: tests/system/clustering/test_proxies.py.
+A proxy returns an HTTP status if the response has not started, and resets the call otherwise. It does
+the same when it loses its backend, so most of these errors are UNAVAILABLE and are retried. A reset
+carries no text, so its error can only list the usual causes. docs/operations/proxies.md has
+configurations that avoid these limits.
 """
 
 from __future__ import annotations
 
 from liftbridge.client.errors import Reason, RpcError, StatusCode, from_status
 
-_SIZE = "client_max_body_size of nginx"
-_TIMEOUTS = "grpc_read_timeout and client_body_timeout of nginx, timeout server and timeout client of HAProxy"
+_SIZE_SETTINGS = "client_max_body_size of nginx"
+_TIMEOUT_SETTINGS = (
+    "grpc_read_timeout and client_body_timeout of nginx, timeout server and timeout client of HAProxy"
+)
 _USUAL_CAUSES = (
-    f"it has lost the server, or limits the size ({_SIZE}) or the idle time of calls ({_TIMEOUTS})"
+    f"it has lost the server, or limits the size ({_SIZE_SETTINGS}) or the idle time of calls "
+    f"({_TIMEOUT_SETTINGS})"
 )
 
-# The codes are those that gRPC defines for HTTP statuses, except for 408, 413 and 431, which it leaves open.
+# gRPC's standard mapping of HTTP statuses, plus 408, 413 and 431, which it does not define.
 _HTTP_STATUSES = {
     "400": (StatusCode.INTERNAL, ""),
     "401": (StatusCode.UNAUTHENTICATED, ""),
     "403": (StatusCode.PERMISSION_DENIED, ""),
     "404": (StatusCode.UNIMPLEMENTED, ""),
-    "408": (StatusCode.UNAVAILABLE, f"the call has exceeded its timeout ({_TIMEOUTS})"),
-    "413": (StatusCode.RESOURCE_EXHAUSTED, f"the call has exceeded its size limit ({_SIZE})"),
+    "408": (StatusCode.UNAVAILABLE, f"the call has exceeded its timeout ({_TIMEOUT_SETTINGS})"),
+    "413": (StatusCode.RESOURCE_EXHAUSTED, f"the call has exceeded its size limit ({_SIZE_SETTINGS})"),
     "429": (StatusCode.UNAVAILABLE, "the client has exceeded its rate limit"),
     "431": (StatusCode.RESOURCE_EXHAUSTED, "the headers, such as the token, exceed its size limit"),
     "502": (StatusCode.UNAVAILABLE, "it cannot reach a server"),
     "503": (StatusCode.UNAVAILABLE, "it has no server that is ready"),
-    "504": (StatusCode.UNAVAILABLE, f"the call has exceeded its timeout ({_TIMEOUTS})"),
+    "504": (StatusCode.UNAVAILABLE, f"the call has exceeded its timeout ({_TIMEOUT_SETTINGS})"),
 }
 
 

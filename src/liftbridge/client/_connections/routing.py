@@ -1,11 +1,12 @@
-"""Chooses the server for a call, and decides when to repeat the call.
+"""Selection of the server for each call, and retries.
 
-There are three kinds of calls: those for any server, those for the leader of a partition, and those for a
-server with a certain id. The client keeps what it knows about the cluster until a call shows that it is
-outdated. Calls for a server whose advertised address is unreachable go through another one (`relays.py`).
+A call goes to any server, to the leader of a partition, or to a server with a given id. The client caches
+cluster metadata until a call shows that it is stale. Calls for a server whose advertised address is
+unreachable are relayed through another server (`relays.py`).
 
-Invariants: a call is repeated only after UNAVAILABLE or, for a leader, FAILED_PRECONDITION. Every call has a
-deadline, which covers all its attempts. If all fail, the error is that of the last attempt.
+Invariants:
+- A call is retried only after UNAVAILABLE or, if it is for a leader, FAILED_PRECONDITION.
+- Every call has a deadline that covers all its attempts. If all fail, the last attempt's error is raised.
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ import anyio
 
 from liftbridge.client._connections.connection import NO_METADATA, Connection, split_address
 from liftbridge.client._connections.credentials import Credentials
-from liftbridge.client._connections.leaders import Leaders
-from liftbridge.client._connections.pool import Pool
-from liftbridge.client._connections.relays import Relays
-from liftbridge.client._util.background import Background, protected
+from liftbridge.client._connections.leaders import LeaderConnections
+from liftbridge.client._connections.pool import ConnectionPool
+from liftbridge.client._connections.relays import RelayConnections
+from liftbridge.client._connections.retries import RetryBudget
+from liftbridge.client._util.background import BackgroundTaskGroup, protected
 from liftbridge.client.errors import (
     DeadlineExceededError,
     LiftbridgeError,
@@ -44,43 +46,20 @@ CURSORS = "__cursors"
 """The stream that stores the cursors."""
 
 _T = TypeVar("_T")
-_LONGEST_PAUSE = 1.0
-_LONGEST_DOUBT = 1.0
-_HEAD_START = 0.25  # seconds for an address from the metadata, before those of the program are tried as well
-
-
-class Pauses:
-    """The time left for attempts, and the pauses between them."""
-
-    def __init__(self, timeout: float, pause: float, began: float | None = None) -> None:
-        self._deadline = (anyio.current_time() if began is None else began) + timeout
-        self._pause = pause
-
-    @property
-    def left(self) -> float:
-        """Seconds until the deadline; never less than a millisecond, so that it can be a time-out."""
-        return max(self._deadline - anyio.current_time(), 0.001)
-
-    async def wait(self) -> bool:
-        """Wait before the next attempt; False if there is no time for one."""
-        pause = self._pause * random.uniform(0.8, 1.2)  # noqa: S311  # spreads clients, hides nothing
-        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
-        if anyio.current_time() + pause >= self._deadline:
-            return False
-        await anyio.sleep(pause)
-        return True
+_NUMBERS_RECHECK_INTERVAL = 1.0
+_BOOTSTRAP_DELAY = 0.25  # seconds before a bootstrap address is tried in parallel to an advertised one
 
 
 class NoLeaderError(UnavailableError):
-    """No server leads a partition now."""
+    """The partition currently has no leader."""
 
     advice = ""
 
 
 class Router:
-    """Finds servers and sends them calls."""
+    """The component that caches cluster metadata, chooses a server for each call and retries failures."""
 
-    def __init__(self, bootstrap: Sequence[str], pool: Pool, options: Options) -> None:
+    def __init__(self, bootstrap: Sequence[str], pool: ConnectionPool, options: Options) -> None:
         for address in bootstrap:
             split_address(address)
         if not bootstrap:
@@ -92,19 +71,19 @@ class Router:
         self._addresses = list(bootstrap)
         self._next = 0
         self._takes_numbers = False
-        self._forwards = False  # whether the server that has answered last forwards calls
-        self.relays = Relays(pool, options)
-        self._asked = -math.inf  # when the servers were asked last whether they do
-        self.leaders = Leaders(pool, options, self.call)
-        """The shortcuts for publishes."""
+        self._forwards = False  # whether the last server that responded can relay calls
+        self.relays = RelayConnections(pool, options)
+        self._numbers_checked_at = -math.inf  # when `_takes_numbers` was last fetched
+        self.leaders = LeaderConnections(pool, options, self.call)
+        """Direct connections to partition leaders, for publishing."""
 
     @property
-    def tasks(self) -> Background:
-        """Where the tasks of the client run."""
+    def tasks(self) -> BackgroundTaskGroup:
+        """The task group of the client's background tasks."""
         return self._pool.tasks
 
     def another(self) -> AbstractAsyncContextManager[Router]:
-        """A router with connections of its own to the same servers, for another event loop."""
+        """Open a separate router to the same servers, for use in another event loop."""
         first = self._next % len(self._addresses)
         addresses = self._addresses[first:] + self._addresses[:first]
         credentials = self._pool.credentials
@@ -118,43 +97,37 @@ class Router:
         return self._pool.credentials is not None and self._pool.credentials.renewable
 
     def note_refusal(self, token: str) -> None:
-        """A server has refused a token: ask for another one."""
+        """Record that a server rejected `token`, so that the next call fetches a fresh one."""
         if self._pool.credentials is not None:
             self._pool.credentials.note_refusal(token)
 
-    # General calls.
+    # Calls for any server.
 
     async def call(self, method: str, request: bytes, timeout: float) -> bytes:
-        """Make a call that any server answers, at another one after UNAVAILABLE.
-
-        Raises RpcError, whose `cut_off` tells of the attempts before the last.
-        """
+        """Send a call to any server, retrying on another one after UNAVAILABLE. Raises RpcError."""
 
         async def attempt(left: float) -> bytes:
             connection = await self.any_connection()
             return await connection.unary(method, request, left)
 
-        return await self._repeat(attempt, timeout, (StatusCode.UNAVAILABLE,))
+        return await self._retry(attempt, timeout, (StatusCode.UNAVAILABLE,))
 
-    def _any(self) -> str:
-        """The next address: what failed is not asked twice in a row if there is another."""
+    def _current_address(self) -> str:
+        """Return the address that currently receives the calls for any server."""
         return self._addresses[self._next % len(self._addresses)]
 
     def prefer_another(self) -> None:
-        """The server that general calls go to does not answer: try the next one."""
+        """Switch the calls for any server to the next address, because the current one has failed."""
         self._next += 1
 
     def leader_failed(self, connection: Connection) -> None:
-        """A connection from `leaders` has brought no ack: try another server."""
+        """Avoid the server of a leader connection that has returned no ack."""
         self.leaders.failed(connection.address)
-        if connection.address == self._any():
+        if connection.address == self._current_address():
             self.prefer_another()
 
     async def find_first(self) -> None:
-        """Let general calls begin with the first server that can be reached now.
-
-        Raises UnavailableError of the last attempt, when each was tried once.
-        """
+        """Select the first reachable address, trying each once. Raises the last UnavailableError."""
         for attempts_left in reversed(range(len(self._addresses))):
             try:
                 await self.any_connection()
@@ -165,25 +138,25 @@ class Router:
             else:
                 return
 
-    def connection_at_hand(self) -> Connection | None:
-        """As `any_connection`, but None if it has to be opened."""
-        return self._pool.at_hand(self._any())
+    def connection_if_open(self) -> Connection | None:
+        """Return the connection of `any_connection` if it is already open, and otherwise None."""
+        return self._pool.get_if_open(self._current_address())
 
     async def any_connection(self) -> Connection:
-        """A connection to the server that general calls go to.
+        """Return a connection to the server that currently receives the calls for any server.
 
-        Raises UnavailableError; call `prefer_another` before the next attempt.
+        Raises UnavailableError. Call `prefer_another` before retrying.
         """
-        address = self._any()
-        if address not in self._bootstrap and self._pool.at_hand(address) is None:
+        address = self._current_address()
+        if address not in self._bootstrap and self._pool.get_if_open(address) is None:
             return await self._first_connection(address)
         return await self._pool.get(address)
 
     async def _first_connection(self, advertised: str) -> Connection:
-        """Connect to an address from the metadata, or to one of the program if that is faster.
+        """Connect to an advertised address, or to a bootstrap address if that responds sooner.
 
-        A client behind a proxy may get no answer at all from the advertised addresses. It must not wait for
-        each of them when the proxy has cut a connection.
+        A client behind a proxy may get no response at all from the advertised addresses. It must not wait for
+        each of them to time out whenever the proxy closes a connection.
         """
         outcomes: list[Connection | LiftbridgeError] = []
         refusals: list[TlsError] = []
@@ -202,8 +175,8 @@ class Router:
             tasks.cancel_scope.cancel()
 
         async with anyio.create_task_group() as tasks:
-            for place, address in enumerate([advertised, *self._bootstrap]):
-                tasks.start_soon(protected(attempt), address, place * _HEAD_START)
+            for index, address in enumerate([advertised, *self._bootstrap]):
+                tasks.start_soon(protected(attempt), address, index * _BOOTSTRAP_DELAY)
         first = (outcomes or refusals)[0]
         if isinstance(first, LiftbridgeError):
             raise first
@@ -211,22 +184,22 @@ class Router:
             self._next = self._addresses.index(first.address)
         return first
 
-    async def _repeat(
+    async def _retry(
         self, attempt: Callable[[float], Awaitable[_T]], timeout: float, codes: Sequence[StatusCode]
     ) -> _T:
-        pauses = Pauses(timeout, self._options.retry_pause)
+        retries = RetryBudget(timeout, self._options.retry_pause)
         cut_off = False
         last: RpcError | None = None
         while True:
             try:
-                with anyio.fail_after(pauses.left):
-                    return await attempt(pauses.left)
+                with anyio.fail_after(retries.left):
+                    return await attempt(retries.left)
             except TlsError:
                 raise
             except RpcError as error:
                 error.cut_off = cut_off
                 if isinstance(error, DeadlineExceededError) and last is not None:
-                    raise last from None  # it says more than that the time is over
+                    raise last from None  # the previous error is more informative than a timeout
                 if error.code not in codes:
                     raise
                 cut_off = cut_off or error.may_have_run
@@ -237,38 +210,43 @@ class Router:
                     last = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text)
                 raise last from None
             self.prefer_another()
-            if not await pauses.wait():
+            if not await retries.wait():
                 raise last
 
     # Metadata.
 
     async def discover(self) -> None:
-        """Ask for the servers of the cluster. Raises RpcError when none answers."""
-        # With one stream, which groups need as well: without a name, the answer has all streams.
+        """Fetch the list of servers. Raises RpcError if none responds."""
+        # Name one stream, or the response would list all. Consumer groups need this one anyway.
         await self.metadata([CURSORS])
 
     async def metadata(
         self, streams: Sequence[str] = (), groups: Sequence[str] = (), timeout: float | None = None
     ) -> Metadata:
-        """Ask for metadata and remember what it says. Raises RpcError when no server answers."""
+        """Fetch metadata and update the cache. Raises RpcError if no server responds."""
         request = api_pb2.FetchMetadataRequest(streams=names_of(streams), groups=names_of(groups))
         raw = await self.call("FetchMetadata", request.SerializeToString(), timeout or self._options.timeout)
         response = api_pb2.FetchMetadataResponse.FromString(raw)
         found, self._forwards = metadata_of(response), response.forwardsCalls
-        self._remember(found, set(streams))
+        self._update_cache(found, set(streams))
         return found
 
     async def takes_numbers(self) -> bool:
-        """Whether servers store a numbered message once (`numbering.py`). A cluster begins with that when all
-        servers know it, and never ends. So a negative answer holds for a short time only."""
-        if not self._takes_numbers and anyio.current_time() >= self._asked + _LONGEST_DOUBT:
-            with suppress(RpcError):  # the call for which this is asked tells what is wrong
+        """Return whether the cluster deduplicates messages by sequence number.
+
+        A cluster enables this for good once all its servers support it, so only a negative result expires.
+        """
+        if (
+            not self._takes_numbers
+            and anyio.current_time() >= self._numbers_checked_at + _NUMBERS_RECHECK_INTERVAL
+        ):
+            with suppress(RpcError):  # the publish that follows reports the error
                 await self.discover()
         return self._takes_numbers
 
-    def _remember(self, found: Metadata, asked: set[str]) -> None:
+    def _update_cache(self, found: Metadata, asked: set[str]) -> None:
         self._takes_numbers = found.producer_numbers
-        self._asked = anyio.current_time()
+        self._numbers_checked_at = anyio.current_time()
         streams = dict(found.streams)
         if asked:
             streams = {
@@ -278,24 +256,24 @@ class Router:
         self._known = Metadata(found.brokers, streams)
         self.leaders.alone = len(found.brokers) == 1
         if len(found.brokers) == 1:
-            # It is the one that answered, so the address that worked is kept, whatever it advertises.
+            # A single server is the one that responded, so keep the working address, whatever it advertises.
             return
         addresses = [broker.address for broker in found.brokers.values()]
-        current = self._any()
+        current = self._current_address()
         self._addresses = [*self._bootstrap, *(a for a in addresses if a not in self._bootstrap)]
         if current in self._addresses:
             self._next = self._addresses.index(current)
 
     def forget(self, stream: str) -> None:
-        """What is known of a stream has proved wrong, or has changed."""
-        self._asked = -math.inf  # the first stream of a cluster may have changed what servers take
+        """Drop the cached metadata of a stream, because it is stale."""
+        self._numbers_checked_at = -math.inf  # creating the first stream may have enabled sequence numbers
         self.leaders.forget(stream)
         self._known = Metadata(
             self._known.brokers, {name: info for name, info in self._known.streams.items() if name != stream}
         )
 
     async def stream(self, name: str, timeout: float | None = None) -> StreamInfo:
-        """What is known of a stream, asked for if nothing is. Raises NotFoundError and RpcError."""
+        """Return a stream's metadata, fetching it if it is not cached. Raises NotFoundError and RpcError."""
         info = self._known.streams.get(name)
         if info is None:
             info = (await self.metadata([name], timeout=timeout)).streams.get(name)
@@ -305,10 +283,13 @@ class Router:
         return info
 
     async def partition(self, stream: str, partition: int, timeout: float | None = None) -> PartitionInfo:
-        """As `stream`, for one partition of it."""
+        """Return a partition's metadata, fetching it if it is not cached.
+
+        Raises NotFoundError and RpcError.
+        """
         info = await self.stream(stream, timeout)
         if partition not in info.partitions:
-            # The server may have been told of it after us.
+            # The partition may have been added since the metadata was cached.
             self.forget(stream)
             info = await self.stream(stream, timeout)
         if partition not in info.partitions:
@@ -319,15 +300,15 @@ class Router:
     # Calls for one server.
 
     async def server(self, server: str, *, lasting: bool = False) -> Connection:
-        """A connection for the calls of a server, by its id. `lasting` is for a call that does not end soon.
+        """Return a connection to the server with an id.
 
-        Raises UnavailableError when it is not known or cannot be reached.
+        Raises UnavailableError if it is unknown or unreachable.
         """
         broker = self._known.brokers.get(server)
         if broker is None:
             raise UnavailableError(StatusCode.UNAVAILABLE, f"server {server!r} is not known")
-        address = self._any() if len(self._known.brokers) == 1 else broker.address
-        if self._has_alternative(address):
+        address = self._current_address() if len(self._known.brokers) == 1 else broker.address
+        if self._can_relay(address):
             if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
                 return direct
             return await self.relays.through((await self.any_connection()).address, server, lasting=lasting)
@@ -345,21 +326,21 @@ class Router:
                 may_have_run=error.may_have_run,
             ) from error
 
-    def _has_alternative(self, address: str) -> bool:
-        """Whether calls go through another server if an address is unreachable. The addresses of the program
-        are meant to be reachable, so that their servers are down then."""
+    def _can_relay(self, address: str) -> bool:
+        """Return whether calls can be relayed through another server if `address` is unreachable.
+
+        Bootstrap addresses are assumed to be routable, so a failure there means that the server is down.
+        """
         return self._forwards and len(self._known.brokers) > 1 and address not in self._bootstrap
 
     async def leader(
         self, stream: str, partition: int, *, replica: bool = False, lasting: bool = False
     ) -> Connection:
-        """A connection to the leader of a partition, or with `replica` to any in-sync replica.
-
-        `lasting` is for a call that does not end soon.
+        """Return a connection to a partition's leader or, with `replica`, to any in-sync replica.
 
         Raises:
-            NotFoundError: there is no such partition.
-            UnavailableError: it is not known or cannot be reached.
+            NotFoundError: The partition does not exist.
+            UnavailableError: The leader is unknown or unreachable.
         """
         info = await self.partition(stream, partition)
         server = info.leader
@@ -368,7 +349,7 @@ class Router:
             server = random.choice(servers) if servers else info.leader  # noqa: S311
             # Servers forward calls only to the leader.
             address = self._known.brokers[server].address if servers else ""
-            if servers and self._has_alternative(address):
+            if servers and self._can_relay(address):
                 if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
                     return direct
                 server = info.leader
@@ -389,9 +370,9 @@ class Router:
         timeout: float,
         metadata: Mapping[str, str] = NO_METADATA,
     ) -> bytes:
-        """Make a call that the leader of a partition answers; looks it up again when it is another.
+        """Send a call to a partition's leader, and retry if leadership has moved.
 
-        Raises NotFoundError for an unknown partition, and RpcError as the last attempt said.
+        Raises NotFoundError for an unknown partition, and otherwise the RpcError of the last attempt.
         """
 
         async def attempt(left: float) -> bytes:
@@ -402,19 +383,19 @@ class Router:
                 self.forget(stream)
                 raise
 
-        return await self._repeat(attempt, timeout, (StatusCode.UNAVAILABLE, StatusCode.FAILED_PRECONDITION))
+        return await self._retry(attempt, timeout, (StatusCode.UNAVAILABLE, StatusCode.FAILED_PRECONDITION))
 
 
 @asynccontextmanager
 async def open_router(
     addresses: Sequence[str], tls: ssl.SSLContext | None, credentials: Credentials | None, options: Options
 ) -> AsyncIterator[Router]:
-    """A router with its connections, which end with the block. It may be left by another task.
+    """Open a router whose connections close with the block. Another task may exit the block.
 
     Raises ValueError for an address that is not of the form host:port.
     """
-    async with Background() as tasks:
-        pool = Pool(tasks, tls, options, credentials)
+    async with BackgroundTaskGroup() as tasks:
+        pool = ConnectionPool(tasks, tls, options, credentials)
         router = Router(addresses, pool, options)
         try:
             yield router

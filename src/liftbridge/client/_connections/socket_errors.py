@@ -1,9 +1,7 @@
-"""What an error of a connection means, in words, and whether TLS is the cause.
+"""Readable descriptions of connection errors, and detection of TLS failures.
 
-A server that refuses the certificate of a client says so after the client's part of the handshake. The client
-therefore learns of it from an alert, when the connection seems to be open already.
-
-Tests: tests/cli/test_cli_connection.py.
+A server rejects a client certificate only after the client has finished its part of the handshake. The client
+therefore sees the rejection as a TLS alert on a connection that already seems open.
 """
 
 from __future__ import annotations
@@ -12,8 +10,8 @@ import errno
 import os
 import ssl
 
-# The reasons of OpenSSL that are not clear by themselves.
-_REASONS = {
+# Explanations of the OpenSSL reason codes that are not self-explanatory.
+_OPENSSL_REASONS = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the server wants a certificate from this client",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the certificate of this client has expired",
     "TLSV1_ALERT_UNKNOWN_CA": "the server does not know the CA that signed the certificate of this client",
@@ -21,8 +19,8 @@ _REASONS = {
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the server refuses the certificate of this client",
     "WRONG_VERSION_NUMBER": "the server does not use TLS on this port",
 }
-# How those begin that are taken for a Liftbridge server by mistake. HTTP/2 never begins so.
-_OTHERS = {
+# The first bytes of services that users mistake for a Liftbridge server. HTTP/2 never starts like this.
+_OTHER_PROTOCOLS = {
     b"INFO ": "a NATS server answers there; Liftbridge has a port of its own, usually 9292",
     b"HTTP/1.": "it answers in HTTP/1, as the port for metrics does; clients have another, usually 9292",
 }
@@ -30,31 +28,31 @@ ONLY_TLS = "the server wants TLS on this port, and this client uses none"
 
 
 def is_tls(error: BaseException | None) -> bool:
-    """Whether an error of a socket comes from TLS."""
+    """Return whether a socket error was caused by TLS."""
     return error is not None and (isinstance(error, ssl.SSLError) or is_tls(error.__cause__))
 
 
 def is_alert(received: bytes) -> bool:
-    """Whether the first bytes of a connection without TLS are an alert of TLS. HTTP/2 never begins so."""
+    """Return whether the first bytes on a plaintext connection are a TLS alert."""
     return received.startswith(b"\x15\x03")
 
 
 def other_protocol(received: bytes) -> str:
-    """What listens on a port, by the first bytes of a connection; empty if it may be a Liftbridge server."""
-    return next((text for begin, text in _OTHERS.items() if received.startswith(begin)), "")
+    """Describe the foreign service that sent these first bytes, or return "" if it may be Liftbridge."""
+    return next((text for begin, text in _OTHER_PROTOCOLS.items() if received.startswith(begin)), "")
 
 
 def words(error: BaseException) -> str:
-    """What an error of a socket says; libraries hide the words of the system in its causes."""
+    """Describe a socket error, preferring the operating system's message from the chain of causes."""
     found = type(error).__name__
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ssl.SSLError):
-            return f"TLS failed: {_REASONS.get(cause.reason or '', str(cause))}"
+            return f"TLS failed: {_OPENSSL_REASONS.get(cause.reason or '', str(cause))}"
         if isinstance(cause, OSError) and cause.errno:
-            # asyncio and Trio put words of their own in front of those of the system.
+            # asyncio and Trio add their own prefix to the system's message.
             found = os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
-            if found.startswith("Unknown error"):  # as for all errors of sockets on Windows
+            if found.startswith("Unknown error"):  # the case for all socket errors on Windows
                 found = errno.errorcode.get(cause.errno, str(cause))
         elif str(cause):
             found = str(cause)

@@ -1,10 +1,10 @@
-"""A TLS context that uses changed certificates and keys for its next connection.
+"""A TLS context that picks up renewed certificates and keys for new connections.
 
-Certificates are renewed while programs run. `ssl.SSLContext` reads its files once and cannot forget an
-authority. So `RenewedContext` notes how it was set up. When one of its files has changed, it sets up a new
-context in the same way, also with what a program has changed afterwards. Open connections keep theirs.
+`ssl.SSLContext` reads its files once and cannot remove a CA. `RenewedContext` therefore records its setup
+calls, and replays them on a new context when one of the files changes. Open connections keep their context.
 
-Invariant: files that cannot be used leave the last context in use. A certificate may be there before its key.
+Invariant: if the changed files are unusable, the last context stays in use. This happens when a new
+certificate is written before its key.
 """
 
 from __future__ import annotations
@@ -30,23 +30,22 @@ def tls_context(
     key: str | PathLike[str] | None = None,
     password: str | None = None,
 ) -> ssl.SSLContext:
-    """Make the TLS context for `connect(..., tls=...)`. It reads the files again when they have changed.
+    """Create a TLS context for `connect(..., tls=...)` that reloads its files when they change.
 
     Args:
-        ca: file with the certificates of the authorities that servers are verified against; without it those
-            of the system.
-        certificate: file with this client's certificate, for servers that ask for one (mutual TLS).
-        key: file with its private key; may be left out if the certificate's file holds it.
-        password: pass phrase of the key. Without it, a program with a terminal asks for it.
+        ca: A file with the CA certificates for verifying servers. Defaults to those of the system.
+        certificate: A file with this client's certificate, for mutual TLS.
+        key: A file with the private key. Not needed if the certificate file contains the key.
+        password: The passphrase of an encrypted key. Defaults to prompting on the terminal.
 
     Raises:
-        OSError: a file cannot be read.
-        ssl.SSLError: a file cannot be used.
-        ValueError: a key is given without a certificate, or the pass phrase is wrong, or nobody can be asked
-            for it.
+        OSError: A file cannot be read.
+        ssl.SSLError: A file has invalid contents.
+        ValueError: `key` is given without `certificate`, the passphrase is wrong, or there is no terminal to
+            prompt for it.
     """
     if key is not None and certificate is None:
-        raise ValueError("a key is of use with a certificate only: pass certificate=... as well")
+        raise ValueError("a key needs a certificate: pass certificate=... as well")
     context = RenewedContext()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if ca is None:
@@ -70,7 +69,7 @@ def tls_context(
 
 
 class PassPhrase:
-    """What OpenSSL calls if a key is encrypted. Somebody is asked once at most."""
+    """The callback that gives OpenSSL the passphrase of an encrypted key. It prompts at most once."""
 
     def __init__(self, file: str | PathLike[str], given: str | None) -> None:
         self._file = file
@@ -80,10 +79,10 @@ class PassPhrase:
     def __call__(self) -> str:
         self.was_needed = True
         if self._text is None:
-            self._text = self._asked()
+            self._text = self._prompt()
         return self._text
 
-    def _asked(self) -> str:
+    def _prompt(self) -> str:
         try:
             terminal = "CONIN$" if os.name == "nt" else "/dev/tty"
             os.close(os.open(terminal, os.O_RDWR | getattr(os, "O_NOCTTY", 0)))
@@ -98,7 +97,7 @@ class PassPhrase:
         return getpass(f"Pass phrase of {fspath(self._file)}: ")
 
 
-# Properties that programs may set; those that depend on others come later.
+# Settable properties of a context, ordered so that each comes after those that it depends on.
 _PROPERTIES = (
     "minimum_version",
     "maximum_version",
@@ -111,8 +110,7 @@ _PROPERTIES = (
 
 
 class RenewedContext(ssl.SSLContext):
-    """A context for clients that reads its files again when they have changed. Its methods are those of
-    `ssl.SSLContext`."""
+    """A client `ssl.SSLContext` that reloads its certificate and key files when they change."""
 
     _steps: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]]
     _states: dict[str, FileState | None]
@@ -123,10 +121,10 @@ class RenewedContext(ssl.SSLContext):
         context._steps, context._states, context._latest = [], {}, None
         return context
 
-    def _note(
+    def _record(
         self, method: Callable[..., Any], *args: Any, files: tuple[Any, ...] = (), **kwargs: Any
     ) -> None:
-        """Do a step of the setup now, and again for each new context."""
+        """Run a setup call, and record it for replay on each new context."""
         states = {fspath(file): state_of(file) for file in files if isinstance(file, (str, PathLike))}
         method(self, *args, **kwargs)
         self._states.update(states)
@@ -134,36 +132,34 @@ class RenewedContext(ssl.SSLContext):
         self._latest = None
 
     def load_cert_chain(self, certfile: Any, keyfile: Any = None, password: Any = None) -> None:
-        self._note(load_pair, certfile, keyfile, password, files=(certfile, keyfile))
+        self._record(load_pair, certfile, keyfile, password, files=(certfile, keyfile))
 
     def load_verify_locations(self, cafile: Any = None, capath: Any = None, cadata: Any = None) -> None:
         if cafile is not None:
-            self._note(load_authorities, cafile, files=(cafile,))
+            self._record(load_authorities, cafile, files=(cafile,))
         if capath is not None or cadata is not None or cafile is None:
-            self._note(ssl.SSLContext.load_verify_locations, None, capath, cadata)
+            self._record(ssl.SSLContext.load_verify_locations, None, capath, cadata)
 
     def load_default_certs(self, purpose: Any = ssl.Purpose.SERVER_AUTH) -> None:
-        self._note(ssl.SSLContext.load_default_certs, purpose)
+        self._record(ssl.SSLContext.load_default_certs, purpose)
 
     def set_ciphers(self, cipherlist: str, /) -> None:
-        self._note(ssl.SSLContext.set_ciphers, cipherlist)
+        self._record(ssl.SSLContext.set_ciphers, cipherlist)
 
     def set_alpn_protocols(self, alpn_protocols: Any) -> None:
-        self._note(ssl.SSLContext.set_alpn_protocols, alpn_protocols)
+        self._record(ssl.SSLContext.set_alpn_protocols, alpn_protocols)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """As `ssl.SSLContext.wrap_bio`, with the files as they are now."""
         return ssl.SSLContext.wrap_bio(self._current(), *args, **kwargs)
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
-        """As `ssl.SSLContext.wrap_socket`, with the files as they are now."""
         return ssl.SSLContext.wrap_socket(self._current(), *args, **kwargs)
 
     def _current(self) -> ssl.SSLContext:
         states = {file: state_of(file) for file in self._states}
         if states != self._states:
             try:
-                self._latest = self._made_again()
+                self._latest = self._rebuild()
             except (OSError, ValueError) as error:  # SSLError is an OSError
                 logger.warning(
                     "changed files of TLS cannot be used (%s): %s; the last ones stay in use",
@@ -176,14 +172,14 @@ class RenewedContext(ssl.SSLContext):
         self._copy_properties(self._latest)
         return self._latest
 
-    def _made_again(self) -> ssl.SSLContext:
+    def _rebuild(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for method, args, kwargs in self._steps:
             method(context, *args, **kwargs)
         return context
 
     def _copy_properties(self, context: ssl.SSLContext) -> None:
-        # In this order: a context that checks names cannot do without certificates.
+        # The order matters: `verify_mode` cannot be CERT_NONE while `check_hostname` is set.
         context.check_hostname = False
         context.verify_mode = self.verify_mode
         context.check_hostname = self.check_hostname

@@ -1,13 +1,12 @@
-"""The bytes of one connection: a non-blocking socket, its optional TLS session, and its send buffer.
+"""The byte transport of one connection: a non-blocking socket, an optional TLS session and a send buffer.
 
-The streams of anyio pass several checkpoints for each read and write, and twice as many with TLS, which costs
-more than a small message does. So this module uses the socket itself and asks the event loop only to wait.
-TLS adds encryption to the same path.
+anyio's streams pass several checkpoints per read and write, and twice as many with TLS, which costs more than
+handling a small message. This module therefore uses the socket directly, and the event loop only for waiting.
 
 Invariants:
 - Bytes are encrypted and sent in the order in which they were written.
-- After `take` has raised, it is not called again.
-- The socket is closed only when nothing waits for it.
+- The receive callback `take` is not called again after it has raised an exception.
+- The socket is closed only when no task is waiting on it.
 """
 
 from __future__ import annotations
@@ -25,8 +24,8 @@ import anyio
 from liftbridge.client._util.background import call_when_readable, protected
 from liftbridge.client._util.wakeups import Wakeup
 
-# Python allocates the whole size for each read, and malloc maps a large block anew each time. So a read is
-# large only after a full one.
+# Python allocates the full buffer for each read, and malloc maps large blocks anew each time. A large read is
+# therefore used only after a read that filled the small buffer.
 _SMALL_READ = 64 * 1024
 _LARGE_READ = 256 * 1024
 _TLS_RECORD = 16 * 1024
@@ -34,18 +33,20 @@ _NEXT_ADDRESS_DELAY = 0.25  # as RFC 8305 recommends
 
 
 class Transport(Protocol):
-    """What a `Connection` needs. Servers have their own implementation for links between them."""
+    """The byte stream beneath a `Connection`. Servers have their own implementation for peer links."""
 
     @property
     def unsent(self) -> int:
-        """The number of bytes that wait for the socket."""
+        """The number of queued bytes that are not yet written to the socket."""
 
     def write(self, data: bytes) -> None:
-        """Send bytes soon. It never blocks, and `run` reports its errors."""
+        """Queue bytes for sending, without blocking. `run` raises any errors."""
 
     async def run(self, take: Callable[[bytes], None], on_sent: Callable[[], None]) -> None:
-        """Pass what arrives to `take`, and call `on_sent` when `unsent` has fallen; both may run outside of a
-        task. Returns when the peer closes the connection. Raises OSError, and what `take` raises."""
+        """Transfer bytes until the peer closes the connection. Raises OSError and the errors of `take`.
+
+        Received bytes go to `take`, and `on_sent` is called when `unsent` drops. Both may run outside a task.
+        """
 
     def close(self) -> None:
         """Close the socket, before or after `run`."""
@@ -78,9 +79,8 @@ class SocketTransport:
                     raise ConnectionError("the server has closed the connection during the TLS handshake")
 
     async def run(self, take: Callable[[bytes], None], on_sent: Callable[[], None]) -> None:
-        """See `Transport`."""
         self._take = take
-        if self._incoming.pending:  # it came with the handshake
+        if self._incoming.pending:  # data that arrived with the handshake
             self._decrypt()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(protected(call_when_readable), self.socket, self._read)
@@ -91,7 +91,6 @@ class SocketTransport:
             raise self._failure
 
     def close(self) -> None:
-        """See `Transport`."""
         with suppress(OSError):
             self.socket.shutdown(socket.SHUT_WR)  # a forked process may have the socket too
         self.socket.close()
@@ -129,12 +128,11 @@ class SocketTransport:
                 records.append(record)
         except ssl.SSLWantReadError:
             pass
-        finally:  # what came before an alert counts
+        finally:  # deliver the records that preceded a TLS alert
             if records:
                 self._take(b"".join(records))
 
     def write(self, data: bytes) -> None:
-        """See `Transport`."""
         self._queued.append(data)
         self.unsent += len(data)
         self._has_queued.wake()
@@ -156,7 +154,7 @@ class SocketTransport:
                 await anyio.wait_writable(self.socket)
 
     async def _write(self, on_sent: Callable[[], None]) -> None:
-        """Send all that tasks have written since the last time with one system call."""
+        """Send queued bytes, combining all writes since the previous send into one system call."""
         try:
             while True:
                 while not self._queued:
@@ -166,12 +164,12 @@ class SocketTransport:
                 self.unsent -= len(data)
                 on_sent()
         except OSError as error:
-            self._read()  # the server may have said why, as it does when it refuses a certificate
+            self._read()  # the server may have sent a reason, such as a certificate alert
             self._end(error)
 
 
 async def connect_socket(host: str, port: int) -> socket.socket:
-    """Connect to the first address of a host that answers. Raises the OSError of the first that failed."""
+    """Connect to the first address of a host that accepts. If none does, raise the first OSError."""
     try:
         addresses = [str(ip_address(host))]
     except ValueError:

@@ -1,23 +1,20 @@
-"""A member of a consumer group: gets its partitions, reads them, and stores their positions as cursors.
+"""A consumer group member, which reads its assigned partitions and stores its positions as cursors.
 
-The coordinator of the group assigns the partitions. A member asks it for its share, which also shows that the
-member is alive. A message counts as handled when the next one is requested. Every few seconds the last
-handled offset of each partition is stored as the cursor `__group:<group>`, where the next owner continues.
+The group's coordinator assigns the partitions. A member polls it for the assignment, which also serves as its
+heartbeat. A message counts as handled when the next one is requested. Every few seconds, the last handled
+offset of each partition is stored in the cursor `__group:<group>`, where the next owner continues.
 
-Delivery is at least once: messages after the last checkpoint of a dead member are delivered again. When a
-partition moves between two living members, the server ends the subscription of the old owner, which then
-stops and stores its cursor. The new owner subscribes first, waits for `handover`, and only then reads the
-cursor.
+Delivery is at least once: messages after a dead member's last checkpoint are redelivered. When a partition
+moves between live members, the server ends the old owner's subscription, and that owner stores its cursor.
+The new owner subscribes, waits for `handover`, and only then reads the cursor.
 
-A position belongs to one stream, and not to a later one with the same name. A member recognises its stream by
-the creation time, and sends that time with each position. If the stream was replaced, it starts again from
-the beginning.
+A position belongs to one stream, not to a later stream of the same name. A member therefore sends the
+stream's creation time with each position, and starts over if the stream was recreated.
 
-Messages that a filter leaves out count as handled when all messages before them are.
+Messages that a filter excludes count as handled once all earlier messages are handled.
 
-Three details differ from the Go client. A member keeps its subscriptions to partitions that it keeps when the
-epoch changes. It asks again immediately when it learns of a new epoch. And it joins again when the group no
-longer knows it.
+Unlike the Go client, a member keeps the subscriptions of retained partitions when the group epoch changes,
+polls again immediately when it learns of a new epoch, and rejoins if the group has removed it.
 """
 
 from __future__ import annotations
@@ -32,16 +29,17 @@ from typing import Protocol
 import anyio
 import anyio.abc
 
+from liftbridge.client._connections.retries import TRANSIENT
 from liftbridge.client._connections.routing import Router
-from liftbridge.client._groups.heartbeats import Heartbeats
-from liftbridge.client._groups.membership import Membership, Standing
-from liftbridge.client._streams.creation_times import CreationTimes
+from liftbridge.client._groups.creation_times import CreationTimeLookup
+from liftbridge.client._groups.heartbeats import HeartbeatThread
+from liftbridge.client._groups.membership import Membership, MemberStatus
 from liftbridge.client._subscribe.filters import Filter
-from liftbridge.client._subscribe.subscription import TRANSIENT, Member, OnGap, Subscription, Wanted
+from liftbridge.client._subscribe.subscription import GroupMember, OnGap, Subscription, SubscriptionSpec
 from liftbridge.client._tracing.tracing import reading_of
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.durations import check_seconds
-from liftbridge.client._util.turns import Turns
+from liftbridge.client._util.time_slice import TimeSlice
 from liftbridge.client._util.wakeups import Wakeup
 from liftbridge.client.errors import (
     ClientClosedError,
@@ -62,20 +60,19 @@ from liftbridge.proto import api_pb2
 
 logger = logging.getLogger("liftbridge.client")
 
-_POLL_SHARE = 0.4  # of the consumer timeout
-_AFTER_ERROR = 2.0
-# The position that `ResetGroup` stores for a group that is to begin with the oldest message. -1 is no
-# position.
+_POLL_FRACTION = 0.4  # the poll interval as a fraction of the consumer timeout
+_RETRY_DELAY = 2.0
+# The cursor value that makes a group start at the oldest message, as `ResetGroup` stores it. The value -1
+# means that no position is stored.
 FROM_OLDEST = -2
-# How many partitions are opened at a time, and how many positions are stored. With thousands at once, calls
-# would wait for each other until they time out.
-_PARTITIONS_AT_ONCE = 64
+# Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
+_MAX_CONCURRENT_PARTITIONS = 64
 
-FetchCursor = Callable[[str, str, int], Awaitable[int]]
+CursorFetcher = Callable[[str, str, int], Awaitable[int]]
 
 
-class SetCursor(Protocol):
-    """`Client._set_position`."""
+class CursorSetter(Protocol):
+    """The signature of `Client._set_position`."""
 
     async def __call__(
         self, cursor_id: str, stream: str, partition: int, offset: int, *, created: int | None, instance: str
@@ -83,27 +80,27 @@ class SetCursor(Protocol):
 
 
 @dataclass(eq=False)
-class _Position:
-    """How far this member has come in a partition of one stream. It survives the loss of the partition."""
+class _PartitionProgress:
+    """A member's progress in one partition, which is kept even after the partition is revoked."""
 
     created: int
     """When the stream was created."""
     storing: anyio.Lock = field(default_factory=anyio.Lock)
-    """One position is stored at a time: an older one must not arrive behind a newer one."""
+    """Serializes cursor writes, so that an older position cannot overwrite a newer one."""
     handled: int = -1
-    """The last message that was handled here, -1 for none since the last `adopt`."""
+    """The last offset that this member handled, or -1 if there is none since the last `adopt`."""
     stored: int = -1
     """The cursor of the group, as far as this member knows."""
 
     @property
     def is_newer(self) -> bool:
-        """Whether this member has come further than the stored position."""
+        """Whether this member has progress that is not stored yet."""
         return self.handled not in (-1, self.stored)
 
     def adopt(self, cursor: int) -> int:
-        """Take over the cursor that the group has, unless this member has come further and not stored that.
+        """Continue from the group's cursor, unless this member has unstored progress beyond it.
 
-        Returns the last message that needs no handling, -1 if there is none, or FROM_OLDEST.
+        Returns the last offset that needs no handling, -1 if there is none, or FROM_OLDEST.
         """
         if self.handled == self.stored or self.handled <= cursor:
             self.handled = -1
@@ -112,25 +109,29 @@ class _Position:
 
 
 @dataclass(eq=False)
-class _Place:
-    """A partition that is this member's."""
+class _AssignedPartition:
+    """A partition that is assigned to this member."""
 
     stream: str
     partition: int
     scope: anyio.CancelScope = field(default_factory=anyio.CancelScope)
-    position: _Position = field(default_factory=lambda: _Position(0))
+    position: _PartitionProgress = field(default_factory=lambda: _PartitionProgress(0))
     revoked: bool = False
-    """Nothing of it is handed out any more."""
+    """Whether the assignment has ended, so that no more of its messages may be delivered."""
 
 
-_Delivery = tuple[_Place, list[Message], int]
-"""Messages of a partition, and the offset up to which a filter has left out the following ones, or -1."""
+_PartitionBatch = tuple[_AssignedPartition, list[Message], int]
+"""A partition, a batch of its messages, and the last offset that a filter skipped after them, or -1."""
 
 
 class Consumer:
-    """Messages of the partitions that the group has given to this member; made by `Client.consumer`.
+    """An iterator over the messages assigned to a consumer group member, created by `Client.consumer`.
 
-    Iterate it. Messages of one partition come in order; a message is handled when the next one is asked for.
+    Messages are ordered within each partition. A message counts as handled when the next one is requested.
+
+    Attributes:
+        group: The id of the consumer group.
+        id: The id of this member.
     """
 
     def __init__(
@@ -144,8 +145,8 @@ class Consumer:
         start: StartPosition | None,
         checkpoint_interval: float,
         handover: float,
-        fetch_cursor: FetchCursor,
-        set_cursor: SetCursor,
+        fetch_cursor: CursorFetcher,
+        set_cursor: CursorSetter,
         on_gap: OnGap | None = None,
         only: Filter | None = None,
     ) -> None:
@@ -156,13 +157,13 @@ class Consumer:
         self.group = group
         self.id = consumer
         self.missing = 0
-        """How many messages were removed before this member could read them, by retention or a purge."""
+        """The number of messages that retention or a purge removed before this member could read them."""
         self._router = router
         self._options = options
         self._start: StartPosition = "new" if start is None else start
         self._start_is_default = start is None
-        # For the warning about the default start: the streams in which the group had no position, and their
-        # partitions in the first assignment. Later ones may have been read by other members.
+        # State for the warning about the default start: the streams in which the group had no position, and
+        # their partitions in the first assignment. Partitions assigned later may have been read by others.
         self._unread_streams: set[str] = set()
         self._unread: set[tuple[str, int]] = set()
         self._checkpoint_interval = checkpoint_interval
@@ -175,31 +176,31 @@ class Consumer:
         self._membership = Membership(
             router, options.timeout, group, consumer, list(names_of(streams)), start=_encoded(self._start)
         )
-        self._created = CreationTimes(router)
-        self._opening = anyio.CapacityLimiter(_PARTITIONS_AT_ONCE)
-        self._places: dict[tuple[str, int], _Place] = {}
-        self._positions: dict[tuple[str, int], _Position] = {}
-        self._handing_over: set[_Place] = set()
-        self._sender, self._receiver = anyio.create_memory_object_stream[_Delivery](1)
+        self._created = CreationTimeLookup(router)
+        self._opening = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
+        self._owned: dict[tuple[str, int], _AssignedPartition] = {}
+        self._positions: dict[tuple[str, int], _PartitionProgress] = {}
+        self._handing_over: set[_AssignedPartition] = set()
+        self._sender, self._receiver = anyio.create_memory_object_stream[_PartitionBatch](1)
         self._batch: list[Message] = []
-        self._batch_place: _Place | None = None
+        self._batch_partition: _AssignedPartition | None = None
         self._batch_end = -1
-        self._current: tuple[_Place, int] | None = None  # handed out, not handled yet
-        self._turns = Turns()
+        self._current: tuple[_AssignedPartition, int] | None = None  # delivered, but not handled yet
+        self._time_slice = TimeSlice()
         self._spans = reading_of(options, group, consumer)
-        self._let_go = Wakeup()
+        self._message_handled = Wakeup()
         self._poll_now = anyio.Event()
-        self._asked = anyio.Event()
+        self._polled = anyio.Event()
         self._failure: LiftbridgeError | None = None
         self._closed = False
 
-    # The caller's side.
+    # The public API.
 
     @property
     def assignments(self) -> Mapping[str, tuple[int, ...]]:
-        """The partitions this member reads now, by stream."""
+        """The partitions that are currently assigned to this member, by stream."""
         found: dict[str, list[int]] = {}
-        for stream, partition in sorted(self._places):
+        for stream, partition in sorted(self._owned):
             found.setdefault(stream, []).append(partition)
         return {stream: tuple(partitions) for stream, partitions in found.items()}
 
@@ -211,75 +212,77 @@ class Consumer:
         if spans is not None:
             spans.finish()
         self._note_handled()
-        if self._batch and self._turns.due():
-            await self._turns.end()
+        if self._batch and self._time_slice.expired():
+            await self._time_slice.checkpoint()
         while True:
-            place = self._batch_place
-            while place is not None and not place.revoked and self._batch:
+            owned = self._batch_partition
+            while owned is not None and not owned.revoked and self._batch:
                 message = self._batch.pop()
-                # After a rejoin, what this member was handling meanwhile comes again.
-                if message.offset > place.position.handled:
-                    self._current = place, message.offset
+                # After a rejoin, the server redelivers messages that this member has handled meanwhile.
+                if message.offset > owned.position.handled:
+                    self._current = owned, message.offset
                     return message if spans is None else spans.begin(message)
             if self._batch_end >= 0:
-                self._note_left_out()
+                self._note_filtered()
             if self._closed:
-                raise ClientClosedError("a consumer is read inside of its `async with` block")
+                raise ClientClosedError("a consumer must be read inside its `async with` block")
             try:
-                self._batch_place, batch, self._batch_end = await self._receiver.receive()
+                self._batch_partition, batch, self._batch_end = await self._receiver.receive()
             except anyio.EndOfStream:
                 if self._failure is not None:
                     raise self._failure from None
                 raise StopAsyncIteration from None
             self._batch = batch[::-1]
-            self._turns.begin()
+            self._time_slice.begin()
 
     async def checkpoint(self) -> None:
-        """Store how far each partition was handled.
+        """Store the last handled offset of each assigned partition now.
 
         Raises:
-            RpcError: a cursor cannot be stored.
+            RpcError: A position cannot be stored.
         """
-        await self._store_all([place for place in self._places.values() if not place.revoked])
+        await self._store_all([owned for owned in self._owned.values() if not owned.revoked])
 
-    async def _store_all(self, places: Iterable[_Place]) -> None:
-        """Store the positions of places, many at a time because each waits for a disk. Raises RpcError when
-        all others are stored."""
+    async def _store_all(self, partitions: Iterable[_AssignedPartition]) -> None:
+        """Store the positions of partitions concurrently, because each write waits for a disk.
+
+        The first error is raised only after all writes have finished.
+        """
         errors: list[LiftbridgeError] = []
-        limiter = anyio.CapacityLimiter(_PARTITIONS_AT_ONCE)
+        limiter = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
 
-        async def store(place: _Place) -> None:
+        async def store(owned: _AssignedPartition) -> None:
             async with limiter:
                 try:
-                    await self._store(place)
+                    await self._store(owned)
                 except LiftbridgeError as error:
                     errors.append(error)
 
         async with anyio.create_task_group() as tasks:
-            for place in places:
-                if place.position.is_newer:
-                    tasks.start_soon(protected(store), place)
+            for owned in partitions:
+                if owned.position.is_newer:
+                    tasks.start_soon(protected(store), owned)
         if errors:
             raise errors[0]
 
     def _note_handled(self) -> None:
         if self._current is not None:
-            place, offset = self._current
-            if offset > place.position.stored:  # else the partition was elsewhere meanwhile, and has moved on
-                place.position.handled = offset
+            owned, offset = self._current
+            if offset > owned.position.stored:  # otherwise another member has advanced the cursor since
+                owned.position.handled = offset
             self._current = None
-            self._let_go.wake()
+            self._message_handled.wake()
 
-    def _note_left_out(self) -> None:
-        """Move the position over what a filter has left out behind the batch, which is handled."""
-        place, end, self._batch_end = self._batch_place, self._batch_end, -1
-        if place is not None and not place.revoked:
-            position = place.position
+    def _note_filtered(self) -> None:
+        """Advance the position past the messages that the filter skipped after the finished batch."""
+        owned, end, self._batch_end = self._batch_partition, self._batch_end, -1
+        if owned is not None and not owned.revoked:
+            position = owned.position
             if end > max(position.handled, position.stored):
                 position.handled = end
 
-    async def _store(self, place: _Place) -> None:
-        position = place.position
+    async def _store(self, owned: _AssignedPartition) -> None:
+        position = owned.position
         async with position.storing:
             if not position.is_newer:
                 return
@@ -287,86 +290,90 @@ class Consumer:
             try:
                 await self._set_cursor(
                     self._cursor_id,
-                    place.stream,
-                    place.partition,
+                    owned.stream,
+                    owned.partition,
                     handled,
                     created=position.created,
                     instance=self._membership.instance,
                 )
             except StreamDeletedError:
-                # Its positions are gone with it. Who reads the next stream begins anew.
-                self._revoke(place)
+                # The cursors were deleted with the stream. A recreated stream is read from the start.
+                self._revoke(owned)
                 self._poll_now.set()
             position.stored = handled
 
     # Membership.
 
     async def join(self) -> None:
-        """Become a member; `run` keeps it one. Raises RpcError as `Membership.join` does."""
+        """Join the group. `Client.consumer` calls this; applications do not."""
         await self._membership.join()
 
     async def begun(self) -> None:
-        """Wait until the coordinator was asked for the assignment. Then it has stored where the group begins,
-        and with `start="new"` the group gets every message that is published from now on."""
-        await self._asked.wait()
+        """Wait for the first assignment poll. `Client.consumer` calls this; applications do not.
+
+        The coordinator has then stored the group's start position, so with `start="new"` the group receives
+        every message that is published from now on.
+        """
+        await self._polled.wait()
 
     async def leave(self) -> None:
-        """Store the last cursors, then give up the membership; errors are logged."""
+        """Store the final positions and leave the group, logging any errors. Leaving the block calls this."""
         self._closed = True
-        # A message that was being handled when the block was left is not handled.
+        # The message in progress when the block exited does not count as handled.
         self._current = None
-        if isinstance(self._failure, ConsumerFencedError):  # nothing is this member's any more
+        # The replacement owns the membership and the cursors.
+        if isinstance(self._failure, ConsumerFencedError):
             self._receiver.close()
             self._sender.close()
             return
         try:
-            await self._store_all([*self._places.values(), *self._handing_over])
+            await self._store_all([*self._owned.values(), *self._handing_over])
         except LiftbridgeError as error:
             logger.warning("consumer %s: the last positions are not stored: %s", self.id, error)
         try:
             await self._membership.leave()
         except LiftbridgeError as error:
-            logger.warning("consumer %s: group %s is not left: %s", self.id, self.group, error)
+            logger.warning("consumer %s: cannot leave group %s: %s", self.id, self.group, error)
         self._receiver.close()
         self._sender.close()
 
     async def run(self) -> None:
-        """Keep the membership, and read what is assigned; runs until it is cancelled."""
-        heartbeats = Heartbeats(self._membership, self._router.another, self._options.blocked_timeout)
+        """Send heartbeats and read partitions until cancelled. `Client.consumer` runs this."""
+        heartbeats = HeartbeatThread(self._membership, self._router.another, self._options.blocked_timeout)
         try:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(protected(heartbeats.show_life))
+                tasks.start_soon(protected(heartbeats.tick_forever))
                 if self._checkpoint_interval > 0:
                     tasks.start_soon(protected(self._checkpoints))
                 if self._start_is_default:
                     await self._find_unread_streams()
                 await self._poll(tasks, heartbeats)
         finally:
-            self._asked.set()
+            self._polled.set()
             self._sender.close()
             with anyio.CancelScope(shield=True):
                 await heartbeats.stop()
 
     async def _find_unread_streams(self) -> None:
-        """Note where the group has no position. The first heartbeat stores one for every partition."""
-        with suppress(LiftbridgeError):  # reading reports it
+        """Find the streams in which the group has no position, before the first heartbeat stores one."""
+        with suppress(LiftbridgeError):  # reading the partitions reports the error
             for stream in self._membership.streams:
                 if await self._fetch_cursor(self._cursor_id, stream, 0) == -1:
                     self._unread_streams.add(stream)
 
-    def _warn_of_skipped(self, place: _Place, last: int) -> None:
-        """Warn once for each stream if the default start lies after its first message."""
-        self._unread.remove((place.stream, place.partition))
+    def _warn_of_skipped(self, owned: _AssignedPartition, last: int) -> None:
+        """Warn once per stream if the default start position skips existing messages."""
+        self._unread.remove((owned.stream, owned.partition))
         if last < 0:
             return
-        self._unread = {key for key in self._unread if key[0] != place.stream}
+        self._unread = {key for key in self._unread if key[0] != owned.stream}
         logger.warning(
             "group %r is new to stream %r and skips the messages that it has already (in partition %d, those "
-            'up to offset %d). Pass start="earliest" to read them with a new group, or start="new" to say '
-            "that this is meant; `liftbridge group reset` moves this group back",
+            'up to offset %d). Pass start="earliest" to read them with a new group, or start="new" to '
+            "silence this warning; `liftbridge group reset` moves this group back",
             self.group,
-            place.stream,
-            place.partition,
+            owned.stream,
+            owned.partition,
             last,
         )
 
@@ -378,9 +385,9 @@ class Consumer:
             except RpcError as error:
                 logger.warning("consumer %s: positions are not stored, trying again: %s", self.id, error)
 
-    async def _poll(self, tasks: anyio.abc.TaskGroup, heartbeats: Heartbeats) -> None:
+    async def _poll(self, tasks: anyio.abc.TaskGroup, heartbeats: HeartbeatThread) -> None:
         while self._failure is None:
-            pause = self._membership.consumer_timeout * _POLL_SHARE
+            pause = self._membership.consumer_timeout * _POLL_FRACTION
             self._poll_now = anyio.Event()
             try:
                 assigned = await self._membership.heartbeat()
@@ -388,22 +395,22 @@ class Consumer:
                 self._failure = error
                 break
             except RpcError as error:
-                changed = await self._on_refusal(error, heartbeats.silence)
-                pause = 0.0 if changed else _AFTER_ERROR
+                changed = await self._on_heartbeat_error(error, heartbeats.silence)
+                pause = 0.0 if changed else _RETRY_DELAY
             else:
-                heartbeats.note_answer()
-                self._apply(assigned, tasks)
-            if pause:  # else the epoch has changed since the join, and it asks again at once
-                self._asked.set()
+                heartbeats.note_heartbeat()
+                self._apply_assignment(assigned, tasks)
+            if pause:  # otherwise the epoch has changed since the join, so poll again first
+                self._polled.set()
             with anyio.move_on_after(max(pause, 0.01)):
                 await self._poll_now.wait()
         tasks.cancel_scope.cancel()
 
-    async def _on_refusal(self, error: RpcError, silence: float) -> bool:
-        """After a failed heartbeat: adopt what has changed in the group. Returns whether something has."""
+    async def _on_heartbeat_error(self, error: RpcError, silence: float) -> bool:
+        """Catch up with changes to the group after a failed heartbeat. Return whether there were any."""
         try:
             standing = await self._membership.standing(error)
-            if standing is Standing.GONE:
+            if standing is MemberStatus.GONE:
                 logger.warning(
                     "consumer %s: group %s has removed this member, whose last heartbeat was answered %.1f s "
                     "ago; joining it again",
@@ -411,175 +418,177 @@ class Consumer:
                     self.group,
                     silence,
                 )
-                await self._join_again()
-            elif standing is Standing.SAME and silence > self._membership.coordinator_timeout:
+                await self._rejoin()
+            elif standing is MemberStatus.SAME and silence > self._membership.coordinator_timeout:
                 await self._membership.report_coordinator()
         except RpcError as second:
             logger.info("consumer %s: group %s does not answer: %s", self.id, self.group, second)
             return False
-        return standing is not Standing.SAME
+        return standing is not MemberStatus.SAME
 
-    async def _join_again(self) -> None:
-        """Others may have everything now that this member had. Its positions stay, for what it gets back."""
-        for place in list(self._places.values()):
-            self._revoke(place)
+    async def _rejoin(self) -> None:
+        """Revoke all partitions and rejoin. Positions are kept for partitions that are assigned again."""
+        for owned in list(self._owned.values()):
+            self._revoke(owned)
         await self._membership.join()
 
     # Partitions.
 
-    def _apply(self, assigned: set[tuple[str, int]], tasks: anyio.abc.TaskGroup) -> None:
+    def _apply_assignment(self, assigned: set[tuple[str, int]], tasks: anyio.abc.TaskGroup) -> None:
         self._unread = {key for key in assigned if key in self._unread or key[0] in self._unread_streams}
         self._unread_streams.clear()
-        for key, place in list(self._places.items()):
+        for key, owned in list(self._owned.items()):
             if key not in assigned:
-                tasks.start_soon(protected(self._hand_over), place)
-                self._revoke(place)
-        for key in sorted(assigned - self._places.keys()):
-            place = self._places[key] = _Place(*key)
-            tasks.start_soon(protected(self._read), place)
+                tasks.start_soon(protected(self._hand_over), owned)
+                self._revoke(owned)
+        for key in sorted(assigned - self._owned.keys()):
+            owned = self._owned[key] = _AssignedPartition(*key)
+            tasks.start_soon(protected(self._read), owned)
 
-    def _revoke(self, place: _Place) -> None:
-        place.revoked = True
-        place.scope.cancel()
-        if self._places.get((place.stream, place.partition)) is place:
-            del self._places[place.stream, place.partition]
+    def _revoke(self, owned: _AssignedPartition) -> None:
+        owned.revoked = True
+        owned.scope.cancel()
+        if self._owned.get((owned.stream, owned.partition)) is owned:
+            del self._owned[owned.stream, owned.partition]
 
-    async def _hand_over(self, place: _Place) -> None:
-        """Store where the next owner is to go on, with the message that is being handled if it is done
-        soon."""
-        self._handing_over.add(place)  # when this is cancelled, `leave` does it
+    async def _hand_over(self, owned: _AssignedPartition) -> None:
+        """Store the position for a partition's next owner, after waiting briefly for the
+        message in progress."""
+        self._handing_over.add(owned)  # if this task is cancelled, `leave` stores the position
         with anyio.move_on_after(self._handover / 2):
-            while self._current is not None and self._current[0] is place:
-                await self._let_go.wait()
+            while self._current is not None and self._current[0] is owned:
+                await self._message_handled.wait()
         try:
             with anyio.move_on_after(self._handover / 2):
-                await self._store(place)
+                await self._store(owned)
         except RpcError as error:
-            logger.warning("consumer %s: a last position is not stored: %s", self.id, error)
-        self._handing_over.discard(place)
+            logger.warning(
+                "consumer %s: cannot store the position of a revoked partition: %s", self.id, error
+            )
+        self._handing_over.discard(owned)
 
-    async def _read(self, place: _Place) -> None:
-        """Read a partition until it is taken away."""
-        with place.scope:
+    async def _read(self, owned: _AssignedPartition) -> None:
+        """Read a partition until it is revoked."""
+        with owned.scope:
             try:
-                await self._read_messages(place)
+                await self._read_messages(owned)
             except ConsumerReplacedError:
-                self._revoke(place)
+                self._revoke(owned)
                 self._poll_now.set()
                 with anyio.CancelScope(shield=True):
-                    await self._hand_over(place)
+                    await self._hand_over(owned)
             except LiftbridgeError as error:
-                if _is_fenced(error):  # the epoch is a newer one
-                    self._revoke(place)
+                if _is_fenced(error):  # the group has a newer epoch
+                    self._revoke(owned)
                     self._poll_now.set()
-                elif _may_pass(error):
-                    # The stream is gone, or its leader: the coordinator knows, or it comes back.
+                elif _is_temporary(error):
+                    # The stream or its leader is gone. The next assignment drops the partition or retries it.
                     logger.warning("consumer %s: %s; trying again", self.id, error)
-                    await anyio.sleep(_AFTER_ERROR)
-                    self._revoke(place)
+                    await anyio.sleep(_RETRY_DELAY)
+                    self._revoke(owned)
                     self._poll_now.set()
                 else:
                     self._failure = error
                     self._poll_now.set()
 
-    async def _check_same(self, place: _Place) -> None:
-        """Raise StreamDeletedError if another stream has the name by now."""
-        if await self._created.of(place.stream) != place.position.created:
-            raise StreamDeletedError(StatusCode.NOT_FOUND, f"stream {place.stream!r} was deleted")
+    async def _check_not_recreated(self, owned: _AssignedPartition) -> None:
+        """Raise StreamDeletedError if the stream was deleted and recreated."""
+        if await self._created.of(owned.stream) != owned.position.created:
+            raise StreamDeletedError(StatusCode.NOT_FOUND, f"stream {owned.stream!r} was deleted")
 
-    def _start_behind(self, cursor: int) -> StartPosition:
-        """Where to begin with the stored position of a partition."""
+    def _start_after(self, cursor: int) -> StartPosition:
+        """Return the start position that follows a stored cursor."""
         if cursor == FROM_OLDEST:
             return "earliest"
         return self._start if cursor < 0 else cursor + 1
 
-    async def _last_handled(self, place: _Place) -> int:
-        """The last message of a partition that the group or this member has handled, as `adopt` tells it."""
+    async def _last_handled(self, owned: _AssignedPartition) -> int:
+        """Fetch the group's cursor, and return the last offset that the group or this member has handled."""
         async with self._opening:
-            cursor = await self._fetch_cursor(self._cursor_id, place.stream, place.partition)
-        return place.position.adopt(cursor)
+            cursor = await self._fetch_cursor(self._cursor_id, owned.stream, owned.partition)
+        return owned.position.adopt(cursor)
 
-    async def _read_messages(self, place: _Place) -> None:
-        key = place.stream, place.partition
-        created = await self._created.of(place.stream)
+    async def _read_messages(self, owned: _AssignedPartition) -> None:
+        key = owned.stream, owned.partition
+        created = await self._created.of(owned.stream)
         position = self._positions.get(key)
         if position is None or position.created != created:
-            position = self._positions[key] = _Position(created)
-        place.position = position
-        last = await self._last_handled(place)
-        while (before := await self._read_behind(place, last)) is not None:
+            position = self._positions[key] = _PartitionProgress(created)
+        owned.position = position
+        last = await self._last_handled(owned)
+        while (before := await self._read_after(owned, last)) is not None:
             last = before
 
-    async def _read_behind(self, place: _Place, last: int) -> int | None:
-        """Read a partition behind its last handled message.
+    async def _read_after(self, owned: _AssignedPartition, last: int) -> int | None:
+        """Read a partition from the offset after `last`, and return None at its end.
 
-        Returns None at its end. Returns another last message if the owner before has begun further in front,
-        or if the log has lost messages.
+        Returns another value for `last` if reading must restart earlier, because the previous owner started
+        at an earlier offset or the log has lost messages.
         """
-        opened_behind = last
-        member = Member(self.group, self.id, self._membership.epoch)
-        start = self._start_behind(last)
-        wanted = Wanted(
-            place.stream, place.partition, start=start, resume=True, member=member, filter=self._filter
+        opened_after = last
+        member = GroupMember(self.group, self.id, self._membership.epoch)
+        start = self._start_after(last)
+        wanted = SubscriptionSpec(
+            owned.stream, owned.partition, start=start, resume=True, member=member, filter=self._filter
         )
         async with AsyncExitStack() as stack:
             subscription = Subscription(self._router, wanted, self._options, self._note_gap)
             async with self._opening:
                 messages = await stack.enter_async_context(subscription)
-            await self._check_same(place)
+            await self._check_not_recreated(owned)
             faults = messages.faults
-            if member.epoch:  # 0 is the epoch of the first member, before whom there is no one
+            if member.epoch:  # at epoch 0 this is the first member, so there is no previous owner
                 await anyio.sleep(self._handover)
-                before, last = last, await self._last_handled(place)
+                before, last = last, await self._last_handled(owned)
                 if before == -1 and last != -1 and last + 1 < messages.begin:
                     return last
             if last == -1 and messages.begin >= 0:
-                # The group begins here. Whoever reads the partition next must not begin at a later "new".
-                # Current servers store this before they assign the partition.
-                place.position.handled = messages.begin - 1 if messages.begin else FROM_OLDEST
-                await self._store(place)
+                # Store the group's start, so that the next owner does not resolve "new" to a later offset.
+                # Current servers already do this before they assign the partition.
+                owned.position.handled = messages.begin - 1 if messages.begin else FROM_OLDEST
+                await self._store(owned)
                 last = messages.begin - 1
-            if (place.stream, place.partition) in self._unread:
-                self._warn_of_skipped(place, last)
+            if (owned.stream, owned.partition) in self._unread:
+                self._warn_of_skipped(owned, last)
             while True:
                 try:
                     progress = await messages.progress()
                 except LogTruncatedError as error:
-                    return await self._go_back(place, error.found)
+                    return await self._rewind(owned, error.found)
                 if progress is None:
                     break
-                if messages.faults != faults:  # it was opened again, maybe by a server that started anew
+                if messages.faults != faults:  # the stream may have been recreated while reconnecting
                     faults = messages.faults
-                    await self._check_same(place)
+                    await self._check_not_recreated(owned)
                 batch = progress.messages
                 first = batch[0].offset if batch else progress.offset
-                if first <= opened_behind:
-                    return await self._go_back(place, first)
-                opened_behind = -1
+                if first <= opened_after:
+                    return await self._rewind(owned, first)
+                opened_after = -1
                 fresh = [message for message in batch if message.offset > last]
                 end = progress.offset if progress.skipped and progress.offset > last else -1
                 if fresh or end >= 0:
-                    await self._sender.send((place, fresh, end))
+                    await self._sender.send((owned, fresh, end))
         return None
 
-    async def _go_back(self, place: _Place, following: int) -> int:
-        """Store that the group continues at an offset in front of its position, because the log ends there.
+    async def _rewind(self, owned: _AssignedPartition, following: int) -> int:
+        """Rewind the group's cursor to the offset at which a truncated log continues.
 
-        Returns the last message that needs no handling, as `adopt` does.
+        Returns the last offset that needs no handling, or FROM_OLDEST.
         """
-        await self._check_same(place)
+        await self._check_not_recreated(owned)
         logger.warning(
             "consumer %s: partition %d of stream %r has lost messages, as after an unclean election; group "
-            "%s continues at offset %d, in front of its position",
+            "%s continues at offset %d, before its stored position",
             self.id,
-            place.partition,
-            place.stream,
+            owned.partition,
+            owned.stream,
             self.group,
             following,
         )
-        place.position.handled = following - 1 if following else FROM_OLDEST
-        await self._store(place)
-        return place.position.stored
+        owned.position.handled = following - 1 if following else FROM_OLDEST
+        await self._store(owned)
+        return owned.position.stored
 
     def _note_gap(self, gap: Gap) -> None:
         self.missing += gap.count
@@ -588,7 +597,7 @@ class Consumer:
 
 
 def _encoded(start: StartPosition) -> api_pb2.GroupStart:
-    """Where a group begins, as servers want it."""
+    """Convert a start position to its protobuf form."""
     if isinstance(start, int):
         return api_pb2.GroupStart(position=api_pb2.OFFSET, offset=start)
     if isinstance(start, (datetime, Timestamp)):
@@ -600,13 +609,13 @@ def _encoded(start: StartPosition) -> api_pb2.GroupStart:
 
 
 def _is_fenced(error: LiftbridgeError) -> bool:
-    """Whether the server has refused the epoch of a subscription."""
+    """Return whether the server rejected a subscription because its group epoch is stale."""
     refused = isinstance(error, RpcError) and error.code is StatusCode.FAILED_PRECONDITION
     return refused and not isinstance(error, PartitionPausedError)
 
 
-def _may_pass(error: LiftbridgeError) -> bool:
-    """Whether reading may succeed later without a change to the program."""
+def _is_temporary(error: LiftbridgeError) -> bool:
+    """Return whether an error is temporary, so that reading should be retried."""
     if isinstance(error, CursorsDisabledError):
         return False
     return isinstance(error, (NotFoundError, PartitionPausedError)) or (

@@ -1,15 +1,13 @@
-"""Keeps a member of a consumer group alive while its program blocks the event loop.
+"""A watchdog thread that keeps a consumer group membership alive while the event loop is blocked.
 
-A handler that calls `time.sleep` or a synchronous library stops everything in its event loop, the heartbeats
-too. So a thread watches the loop. When no heartbeat of the loop was answered for half of the group's timeout,
-the thread sends them over a connection of its own, until the loop does so again. While a program does not
-block, the thread only sleeps.
+A handler that calls `time.sleep` or a synchronous library stops its whole event loop, including the
+heartbeats. When none of the loop's heartbeats has succeeded for half the consumer timeout, the thread sends
+them over its own connection until the loop recovers. Otherwise the thread only sleeps.
 
 Invariants:
-- A program that blocks for longer than `Options.blocked_timeout` loses its membership, so that others get the
-  partitions of one that hangs.
-- The thread counts its own looks at the loop instead of the time. So a suspended process is not called
-  blocked.
+- A program that blocks for longer than `Options.blocked_timeout` loses its membership, so that other members
+  take over the partitions of a hung one.
+- The thread counts its own polls instead of elapsed time, so a suspended process is not considered blocked.
 """
 
 from __future__ import annotations
@@ -25,20 +23,20 @@ from dataclasses import replace
 import anyio
 
 from liftbridge.client._connections.routing import Router
-from liftbridge.client._groups.membership import Membership, Standing
+from liftbridge.client._groups.membership import Membership, MemberStatus
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import LiftbridgeError, RpcError
 
 logger = logging.getLogger("liftbridge.client")
 
-_LOOKS = 10  # at the event loop, in the time after which the group removes a silent member
-_SILENT = 0.5  # of that time: then the thread takes over
-_PAUSE = 0.3  # of that time, between two heartbeats of the thread
-_STEP = 0.05  # seconds in which a thread that sends heartbeats notices that it is to end
+_POLLS_PER_TIMEOUT = 10  # checks of the event loop per consumer timeout
+_TAKEOVER_FRACTION = 0.5  # fraction of the consumer timeout after which the thread takes over
+_HEARTBEAT_FRACTION = 0.3  # fraction of the consumer timeout between the thread's heartbeats
+_STOP_POLL_INTERVAL = 0.05  # seconds between checks for a stop request while sending heartbeats
 
 
-class Heartbeats:
-    """The thread of a member. The event loop calls all methods without an underscore."""
+class HeartbeatThread:
+    """The watchdog thread of one group member. Its public methods are called from the event loop."""
 
     def __init__(
         self,
@@ -49,84 +47,84 @@ class Heartbeats:
         self._membership = membership
         self._open_router = open_router
         self._timeout = membership.consumer_timeout
-        self._interval = self._timeout / _LOOKS
+        self._interval = self._timeout / _POLLS_PER_TIMEOUT
         self._blocked_timeout = blocked_timeout
-        self._most_looks = max(1, round(blocked_timeout / self._interval))
+        self._max_stalled_polls = max(1, round(blocked_timeout / self._interval))
         self._stopping = threading.Event()
         self._loop_thread = threading.get_ident()
-        self._turns = 0  # the event loop counts up while it runs
-        self._seen = 0
-        self._still = 0  # looks in a row at which the loop had not moved
-        self._by_loop = self._answered = time.monotonic()
+        self._ticks = 0  # incremented by the event loop while it is running
+        self._seen_ticks = 0
+        self._stalled_polls = 0  # consecutive polls in which the event loop made no progress
+        self._loop_heartbeat_at = self._heartbeat_at = time.monotonic()
         name = f"heartbeats of {membership.consumer}"
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
     @property
     def silence(self) -> float:
-        """Seconds since the coordinator has answered a heartbeat."""
-        return time.monotonic() - self._answered
+        """Seconds since the last successful heartbeat."""
+        return time.monotonic() - self._heartbeat_at
 
-    def note_answer(self) -> None:
-        """The coordinator has answered a heartbeat of the event loop."""
-        self._by_loop = self._answered = time.monotonic()
+    def note_heartbeat(self) -> None:
+        """Record a successful heartbeat of the event loop."""
+        self._loop_heartbeat_at = self._heartbeat_at = time.monotonic()
 
-    async def show_life(self) -> None:
-        """Show the thread that the event loop runs, until cancelled."""
+    async def tick_forever(self) -> None:
+        """Increment the tick counter until cancelled, to show the thread that the event loop is running."""
         while True:
-            self._turns += 1
+            self._ticks += 1
             await anyio.sleep(self._interval / 2)
 
     async def stop(self) -> None:
         self._stopping.set()
         await anyio.to_thread.run_sync(self._thread.join)
 
-    # In the thread.
+    # The methods below run in the watchdog thread.
 
     def _run(self) -> None:
         while not self._stopping.wait(self._interval):
-            if self._look():
-                anyio.run(self._stand_in, backend="asyncio")
+            if self._poll():
+                anyio.run(self._take_over, backend="asyncio")
 
-    def _look(self) -> bool:
-        """Look at the event loop, once in an interval. Returns whether the thread has to send heartbeats."""
-        if self._turns != self._seen:
-            self._seen, self._still = self._turns, 0
+    def _poll(self) -> bool:
+        """Check the event loop's progress, and return whether the thread must send heartbeats."""
+        if self._ticks != self._seen_ticks:
+            self._seen_ticks, self._stalled_polls = self._ticks, 0
         else:
-            self._still += 1
-        if self._still == _LOOKS + 1:
+            self._stalled_polls += 1
+        if self._stalled_polls == _POLLS_PER_TIMEOUT + 1:
             logger.warning(
                 "consumer %s: the program has blocked the event loop for longer than the %g s after which "
-                "group %s removes silent members, %s; a thread keeps the membership. Call what blocks with "
+                "group %s removes silent members, %s; a thread keeps the membership. Run blocking code with "
                 "`await anyio.to_thread.run_sync(...)`",
                 self._membership.consumer,
                 self._timeout,
                 self._membership.group,
-                _place_of(self._loop_thread),
+                _location_of(self._loop_thread),
             )
-        if self._still >= self._most_looks:
-            if self._still == self._most_looks:
+        if self._stalled_polls >= self._max_stalled_polls:
+            if self._stalled_polls == self._max_stalled_polls:
                 logger.error(
                     "consumer %s: the program has blocked the event loop for %g s (blocked_timeout), %s; "
                     "group %s gives its partitions to others",
                     self._membership.consumer,
                     self._blocked_timeout,
-                    _place_of(self._loop_thread),
+                    _location_of(self._loop_thread),
                     self._membership.group,
                 )
             return False
-        return time.monotonic() - self._by_loop > _SILENT * self._timeout
+        return time.monotonic() - self._loop_heartbeat_at > _TAKEOVER_FRACTION * self._timeout
 
-    async def _stand_in(self) -> None:
-        """Send heartbeats until the event loop does, or the thread is to end."""
+    async def _take_over(self) -> None:
+        """Send heartbeats until the event loop recovers or the thread is stopped."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(protected(self._send))
-            steps = max(1, round(self._interval / _STEP))
+            steps = max(1, round(self._interval / _STOP_POLL_INTERVAL))
             while not self._stopping.is_set():
                 for _ in range(steps):
                     if not self._stopping.is_set():
                         await anyio.sleep(self._interval / steps)
-                if not self._look():
+                if not self._poll():
                     break
             tasks.cancel_scope.cancel()
 
@@ -146,15 +144,15 @@ class Heartbeats:
             try:
                 await own.heartbeat()
             except RpcError as error:
-                if await own.standing(error) is Standing.MOVED:
+                if await own.standing(error) is MemberStatus.MOVED:
                     continue
                 await anyio.sleep(self._interval)
             else:
-                self._answered = time.monotonic()
-                await anyio.sleep(self._timeout * _PAUSE)
+                self._heartbeat_at = time.monotonic()
+                await anyio.sleep(self._timeout * _HEARTBEAT_FRACTION)
 
 
-def _place_of(thread: int) -> str:
+def _location_of(thread: int) -> str:
     frame = sys._current_frames().get(thread)
     if frame is None:
         return "at an unknown place"

@@ -1,7 +1,7 @@
-"""The calls of a consumer group: join, leave, heartbeat, and finding the coordinator.
+"""The RPCs of consumer group membership: join, leave, heartbeat and coordinator discovery.
 
-A request for the assignments is the heartbeat of a member. Only the coordinator answers it, and only for the
-current epoch of the group.
+A member's request for its assignment is also its heartbeat. Only the coordinator accepts it, and only for the
+group's current epoch.
 """
 
 from __future__ import annotations
@@ -17,45 +17,45 @@ from liftbridge.client.errors import AlreadyMemberError, ConsumerFencedError, Rp
 from liftbridge.proto import api_pb2
 
 
-class Standing(enum.Enum):
-    """What the cluster says of a member after a failed heartbeat."""
+class MemberStatus(enum.Enum):
+    """A member's status according to the cluster metadata, after a failed heartbeat."""
 
     MOVED = enum.auto()
-    """The group has another epoch or coordinator, which the member uses from here on."""
+    """The group has a new epoch or coordinator, which the member has now adopted."""
     GONE = enum.auto()
-    """The group does not know the member: it has to join again."""
+    """The group no longer knows the member, which must rejoin."""
     SAME = enum.auto()
-    """Nothing has changed, so the coordinator itself does not answer."""
+    """The group is unchanged, so the coordinator itself is not responding."""
 
 
 @dataclass
 class Membership:
-    """A member of a group, as it sees itself."""
+    """A consumer's own view of its group membership."""
 
     router: Router
     timeout: float
-    """For each call."""
+    """The timeout of each call."""
     group: str
     consumer: str
     streams: Sequence[str]
     coordinator: str = ""
     start: api_pb2.GroupStart | None = None
-    """Where the group begins in streams that it has not read."""
+    """Where the group starts in streams that it has not read yet."""
     instance: str = field(default_factory=lambda: secrets.token_urlsafe(12))
-    """Tells this run of the member from others."""
+    """A random id that distinguishes this run from other runs with the same consumer id."""
     joined: bool = False
     epoch: int = 0
     consumer_timeout: float = 15.0
-    """A member without a heartbeat for so long is removed."""
+    """Seconds without a heartbeat after which the coordinator removes a member."""
     coordinator_timeout: float = 15.0
-    """Members report a coordinator that does not answer for so long."""
+    """Seconds without a response after which members report the coordinator as failed."""
 
     async def join(self) -> None:
-        """Become a member. The first time, this replaces a member with the same id, which may have died.
+        """Join the group. The first join replaces any member with the same id, which may have crashed.
 
         Raises:
-            AlreadyMemberError: there is such a member already, or no such stream.
-            RpcError: the server cannot do it.
+            AlreadyMemberError: The member already exists, or a stream does not exist.
+            RpcError: The call failed.
         """
         request = api_pb2.JoinConsumerGroupRequest(
             groupId=self.group,
@@ -69,7 +69,7 @@ class Membership:
         except RpcError as error:
             if error.code is not StatusCode.FAILED_PRECONDITION:
                 raise
-            if error.cut_off:  # an earlier attempt may have joined, and its answer was lost
+            if error.cut_off:  # an earlier attempt may have succeeded, with its response lost
                 with suppress(RpcError):
                     await self.leave()
                 await self.join()
@@ -82,18 +82,18 @@ class Membership:
         self.coordinator_timeout = response.coordinatorTimeout / 1e9
 
     async def leave(self) -> None:
-        """Give up the partitions. Raises RpcError."""
+        """Leave the group. Raises RpcError."""
         request = api_pb2.LeaveConsumerGroupRequest(
             groupId=self.group, consumerId=self.consumer, instance=self.instance
         )
         await self.router.call("LeaveConsumerGroup", request.SerializeToString(), self.timeout)
 
     async def heartbeat(self) -> set[tuple[str, int]]:
-        """Show that the member is alive, and return its partitions.
+        """Send a heartbeat, and return the assigned partitions.
 
         Raises:
-            ConsumerFencedError: another run of this member has taken its place.
-            RpcError: the coordinator refuses it or does not answer; `standing` tells what to do.
+            ConsumerFencedError: Another consumer with the same id has replaced this one.
+            RpcError: The coordinator rejects the heartbeat or does not respond. Call `standing` next.
         """
         request = api_pb2.FetchConsumerGroupAssignmentsRequest(
             groupId=self.group,
@@ -114,22 +114,22 @@ class Membership:
         response = api_pb2.FetchConsumerGroupAssignmentsResponse.FromString(raw)
         return {(entry.stream, number) for entry in response.assignments for number in entry.partitions}
 
-    async def standing(self, error: RpcError) -> Standing:
-        """Find out why a heartbeat has failed. Raises RpcError when no server answers."""
-        # One stream beside the group, as none would mean all of them. This one has few partitions.
+    async def standing(self, error: RpcError) -> MemberStatus:
+        """Determine why a heartbeat failed. Raises RpcError if no server responds."""
+        # Name one small stream, or the response would list all streams.
         known = await self.router.metadata([CURSORS], groups=[self.group])
         group = known.groups.get(self.group)
         if group is None:
-            return Standing.GONE
+            return MemberStatus.GONE
         if (group.coordinator, group.epoch) != (self.coordinator, self.epoch):
             self.coordinator, self.epoch = group.coordinator, group.epoch
-            return Standing.MOVED
+            return MemberStatus.MOVED
         if error.code in (StatusCode.FAILED_PRECONDITION, StatusCode.NOT_FOUND):
-            return Standing.GONE
-        return Standing.SAME
+            return MemberStatus.GONE
+        return MemberStatus.SAME
 
     async def report_coordinator(self) -> None:
-        """Report that the coordinator does not answer; most members together replace it. Raises RpcError."""
+        """Report an unresponsive coordinator, which a majority of reports replaces. Raises RpcError."""
         request = api_pb2.ReportConsumerGroupCoordinatorRequest(
             groupId=self.group, consumerId=self.consumer, coordinator=self.coordinator, epoch=self.epoch
         )

@@ -1,6 +1,6 @@
 """Types for the overloads of `publish` and `publish_to_subject`. Only type checkers import this module.
 
-Both return an `Ack` unless the policy is `AckPolicy.NONE`, so they have an overload for the other policies.
+The overloads express that both methods return an `Ack` unless the policy is `AckPolicy.NONE`.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._queues.delays import DeliverAt
 from liftbridge.client.values import AckPolicy
 
-WithAck = Literal[AckPolicy.LEADER, AckPolicy.ALL]
+PolicyWithAck = Literal[AckPolicy.LEADER, AckPolicy.ALL]
 
 
-class ToSubject(TypedDict, total=False):
+class PublishToSubjectArguments(TypedDict, total=False):
     """The keyword arguments of `publish_to_subject`, apart from the policy."""
 
     key: bytes
@@ -24,7 +24,7 @@ class ToSubject(TypedDict, total=False):
     timeout: float | None
 
 
-class ToStream(ToSubject, total=False):
+class PublishArguments(PublishToSubjectArguments, total=False):
     """The keyword arguments of `publish`, apart from the policy."""
 
     partition: int | None

@@ -1,4 +1,4 @@
-"""What becomes of one message of a publisher."""
+"""The future for the ack of one pipelined message."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
 
 Result: TypeAlias = "Ack | Any"
-"""An `Ack`, or None with `AckPolicy.NONE`. With `Any` in place of None, type checkers accept both
-`ack.offset` and a test for None."""
+"""An `Ack`, or None with `AckPolicy.NONE`. `Any` replaces None so that type checkers accept both `ack.offset`
+and a test for None."""
 
 
 class PublishFuture:
-    """What will become of one message: await it for its ack (None with policy NONE).
+    """The pending result of `Publisher.send`. Await it for the ack, or for None with `AckPolicy.NONE`.
 
-    Awaiting raises what `Client.publish` raises. Any number of tasks may await it, any number of times.
+    Awaiting raises the errors of `Client.publish`. Any number of tasks may await it, any number of times.
     """
 
     __slots__ = (
@@ -45,17 +45,17 @@ class PublishFuture:
         self.partition = partition
         self.deadline = math.inf
         self.give_up = math.inf
-        self.number = -1  # among the messages of its producer (`numbering.py`)
-        self.sent = -1.0  # when it was sent for the first time with a number
-        self.refused = False  # it was refused, and is to be sent again
+        self.number = -1  # sequence number, or -1 until it is assigned
+        self.sent = -1.0  # when the message was first sent with a sequence number
+        self.refused = False  # the server rejected the message, and it will be resent
         self.seen = False
         self._ack: Ack | None = None
         self._error: LiftbridgeError | None = None
-        self._event: anyio.Event | None | bool = None  # True once it is settled
+        self._event: anyio.Event | None | bool = None  # True once there is a result
 
     @property
     def done(self) -> bool:
-        """Whether it is settled."""
+        """Whether the message was acknowledged or has failed."""
         return self._event is True
 
     def __await__(self) -> Generator[Any, Any, Result]:
@@ -74,11 +74,11 @@ class PublishFuture:
 
     @property
     def error(self) -> LiftbridgeError | None:
-        """What went wrong, None if nothing did or it is not settled."""
+        """The error of a failed message, or None if it succeeded or is still pending."""
         return self._error
 
     def settle(self, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
-        """Called by the publisher, once."""
+        """Set the result and wake the waiting tasks. Only the publisher calls this."""
         event, self._event = self._event, True
         self._ack, self._error = ack, error
         self.frame = b""

@@ -1,9 +1,9 @@
-"""Warns once for each stream whose messages have keys and all go to partition 0.
+"""A one-time warning for streams whose keyed messages all go to partition 0.
 
-Without a partition or a partitioner, a message goes to partition 0, as in the official Go client. Users of
-Kafka expect its key to choose the partition.
+Without a partition or partitioner, a message goes to partition 0, as in the official Go client. Kafka users
+expect the key to choose the partition.
 
-Invariant: no publish waits or fails because of this check, which runs in a task of its own.
+Invariant: the check runs in a background task, so it never delays or fails a publish.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from liftbridge.client.options import Options
 logger = logging.getLogger("liftbridge.client")
 
 
-class KeyWarnings:
-    """The checks of one client."""
+class UnpartitionedKeyWarner:
+    """A check that warns if keyed messages default to partition 0 of a stream with several partitions."""
 
     def __init__(self, router: Router, options: Options) -> None:
         self._router = router
-        # Partitions may be added later. That is rare, and each stream costs a call.
+        # Recheck only occasionally: partitions are rarely added, and each check costs a call.
         self._interval = 10 * options.metadata_interval
         self._next_check: dict[str, float] = {}
 
     def note(self, stream: str) -> None:
-        """A message with a key goes to partition 0 by default."""
+        """Schedule a check, if one is due, after a keyed message has defaulted to partition 0."""
         tasks = self._router.tasks
         if (now := tasks.now()) >= self._next_check.get(stream, -math.inf):
             tasks.check_loop()
@@ -38,13 +38,13 @@ class KeyWarnings:
     async def _check(self, stream: str) -> None:
         try:
             info = (await self._router.metadata([stream])).streams.get(stream)
-        except LiftbridgeError:  # the publish reports it
+        except LiftbridgeError:  # the publish itself reports the error
             return
         if info is not None and len(info.partitions) > 1 and self._next_check[stream] != math.inf:
             self._next_check[stream] = math.inf
             logger.warning(
                 "messages to stream %r have keys, but all go to partition 0 of %d. partitioner=by_key "
-                "spreads them by key; partition=0 says that this one is meant",
+                "spreads them by key; partition=0 silences this warning",
                 stream,
                 len(info.partitions),
             )

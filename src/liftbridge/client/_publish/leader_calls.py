@@ -1,9 +1,9 @@
-"""The calls of a publisher to the leaders of its partitions, one for each server.
+"""A publisher's PublishAsync calls to partition leaders, one for each server.
 
-They are shortcuts (`leaders.py`). Whatever ends one of them is no error of a message: the publisher sends
-those without an ack through any server, and its other calls go on.
+These calls are only an optimization, so the end of one never fails a message. The publisher resends the
+unacknowledged messages through any server, and its other calls continue.
 
-Invariant: when a call has ended, `leave` was called for it, or the publisher has lost all its calls.
+Invariant: when a call has ended, `leave` was called for it, unless the publisher has lost all its calls.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from contextlib import suppress
 import anyio.abc
 
 from liftbridge.client._connections.connection import Call, Connection
-from liftbridge.client._publish.numbering import PartitionQueue
-from liftbridge.client._publish.quota_delays import TELL_DELAYS
+from liftbridge.client._publish.producers import PartitionSendQueue
+from liftbridge.client._publish.quota_delays import REPORT_DELAYS
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import RpcError
 
 
 class LeaderCalls:
-    """Opens calls to leaders when they are needed.
+    """A publisher's calls to partition leaders, which are opened on demand.
 
     Args:
-        queues: those of the publisher, by partition.
-        receive: handles the answers of a call, and raises RpcError at its end.
-        leave: sends again what has no ack from a leader.
+        queues: The publisher's send queues by partition.
+        receive: Handles the responses of a call, and raises RpcError when the call ends.
+        leave: Resends the messages that a leader has not acknowledged.
     """
 
     def __init__(
         self,
-        queues: Mapping[int, PartitionQueue],
+        queues: Mapping[int, PartitionSendQueue],
         receive: Callable[[Call], Awaitable[None]],
         leave: Callable[[Connection], None],
     ) -> None:
@@ -45,22 +45,22 @@ class LeaderCalls:
         return call.is_idle is not None
 
     def begin(self, tasks: anyio.abc.TaskGroup) -> None:
-        """The calls from now on end with these tasks. The earlier ones have ended."""
+        """Run future calls in `tasks`. The calls of the previous task group have already ended."""
         self._tasks = tasks
         self._calls.clear()
 
     async def send(self, leader: Connection, data: bytes) -> None:
-        """Send messages of the queues that have this leader."""
+        """Send encoded messages to a leader, opening its call if necessary."""
         try:
             call = self._calls.get(leader) or await self._open(leader)
-            # While the publisher waited for another call, this leader may have been left.
+            # The queues may have moved away from this leader while the publisher was waiting.
             if any(queue.leader is leader for queue in self._queues.values()):
                 await call.send(data)
         except RpcError:
             self.end(leader)
 
     def end(self, leader: Connection) -> None:
-        """Give up the call to a leader."""
+        """Cancel the call to a leader, and have its unacknowledged messages resent."""
         call = self._calls.pop(leader, None)
         if call is not None:
             call.cancel()
@@ -68,13 +68,14 @@ class LeaderCalls:
 
     async def _open(self, leader: Connection) -> Call:
         assert self._tasks is not None
-        call = self._calls[leader] = await leader.call("PublishAsync", metadata=TELL_DELAYS)
+        call = self._calls[leader] = await leader.call("PublishAsync", metadata=REPORT_DELAYS)
         call.is_idle = lambda: all(each.settled for each in self._queues.values() if each.leader is leader)
         self._tasks.start_soon(protected(self._serve), leader, call)
         return call
 
     async def _serve(self, leader: Connection, call: Call) -> None:
-        with call, suppress(RpcError):  # if the cause is not this server, the next one reports it
+        # An error that is not specific to this server recurs on the next one.
+        with call, suppress(RpcError):
             await self._receive(call)
         if self._calls.get(leader) is call:
             self.end(leader)

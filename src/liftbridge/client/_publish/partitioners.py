@@ -1,7 +1,7 @@
-"""Chooses the partition of a message when the caller does not.
+"""Partitioners, which choose the partition of a message when the caller does not.
 
-By key and round robin work as in the official Go client: the CRC-32 (IEEE) of the key, unsigned, modulo the
-number of partitions. So publishers in both languages send a key to the same partition.
+Both work as in the official Go client. `by_key` uses the unsigned CRC-32 (IEEE) of the key modulo the number
+of partitions, so publishers in both languages send a key to the same partition.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from typing import Protocol
 
 
 class Partitioner(Protocol):
-    """Chooses partitions; any function with these parameters is one."""
+    """A callable that chooses a message's partition. Any function with this signature qualifies."""
 
     def __call__(self, stream: str, key: bytes, value: bytes, partitions: int) -> int:
-        """Return a number from 0 up to but without `partitions`."""
+        """Return a partition number from 0 to `partitions - 1`."""
         ...
 
 
 def partition_of_key(key: bytes, partitions: int) -> int:
-    """The partition of a key; a missing key is an empty one."""
+    """Return the partition that `by_key` chooses for a key. A missing key counts as empty."""
     return zlib.crc32(key) % partitions
 
 
 def by_key(stream: str, key: bytes, value: bytes, partitions: int) -> int:
-    """Messages with the same key go to the same partition, and so stay in order."""
+    """Choose the partition by hashing the key, so that messages with the same key stay in order."""
     return partition_of_key(key, partitions)
 
 
 class RoundRobin:
-    """Each message of a stream goes to the next partition, counted per stream."""
+    """A partitioner that cycles through the partitions of each stream."""
 
     def __init__(self) -> None:
         self._counts: defaultdict[str, int] = defaultdict(int)

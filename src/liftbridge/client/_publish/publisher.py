@@ -1,22 +1,21 @@
-"""Publishes many messages over one call without waiting for each ack, with limits.
+"""The pipelined publisher, which sends many messages over one call without waiting for each ack.
 
-What a lost ack means is the same as for a single message (`publish_call`).
+A lost ack is handled as for a single message (`single.py`).
 
-A server answers a refused message by its correlation id, and the call goes on. But it ends the whole call for
-a request that is longer than its limit, and the messages in flight lose their acks. So a message that is
-longer than every one that was acked before is published by a call of its own, while no other one is in
-flight.
+The server reports a rejected message by its correlation id and keeps the call open. A request above its size
+limit, however, ends the whole call, and all messages in flight lose their acks. A large message that exceeds
+every one acknowledged so far is therefore sent in a separate call, while nothing else is in flight.
 
-One call goes to any server. Numbered messages take a call to the leader of their partition instead, as long
-as that works (`leader_calls.py`).
+The main call goes to any server. Messages with sequence numbers use a call to their partition's leader
+instead, as long as that works (`leader_calls.py`).
 
 Invariants:
-- Messages are sent in the order of `send`. After a fault, those without an ack are sent first, in the same
-  order. With numbers (`numbering.py`), the messages of a partition are also stored once and in this order.
-- A refusal concerns the refused message only.
-- Every future ends: with its ack, with an answer that refuses the message, with the timeout of the ack, or
-  after `Options.retry_timeout` while no server is reachable.
-- At most `max_in_flight` messages and `max_bytes` bytes wait for acks. `send` waits while there are more.
+- Messages are sent in the order of `send`. After a failure, unacknowledged ones are resent first, in the same
+  order. With sequence numbers (`producers.py`), each partition also stores them once and in that order.
+- A rejection affects only the rejected message.
+- Every future gets a result: an ack, a rejection, an ack timeout, or an error after no server was
+  reachable for `Options.retry_timeout`.
+- At most `max_in_flight` messages and `max_bytes` bytes await acks. `send` waits at these limits.
 """
 
 from __future__ import annotations
@@ -32,23 +31,21 @@ import anyio
 import anyio.lowlevel
 
 from liftbridge.client._connections.connection import Call, Connection
-from liftbridge.client._connections.routing import Pauses, Router
-from liftbridge.client._publish.call import (
+from liftbridge.client._connections.retries import RetryBudget
+from liftbridge.client._connections.routing import Router
+from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
+from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.key_warnings import UnpartitionedKeyWarner
+from liftbridge.client._publish.leader_calls import LeaderCalls
+from liftbridge.client._publish.partitioners import Partitioner
+from liftbridge.client._publish.producers import FIELDS_SIZE, PartitionSendQueue
+from liftbridge.client._publish.quota_delays import REPORT_DELAYS, QuotaDelayTracker
+from liftbridge.client._publish.single import (
     check_partition,
-    is_too_large,
-    is_unknown,
-    lacks_nats,
+    is_outcome_unknown,
     lost_ack,
-    passes_soon,
     publish_one,
 )
-from liftbridge.client._publish.future import PublishFuture
-from liftbridge.client._publish.key_warnings import KeyWarnings
-from liftbridge.client._publish.leader_calls import LeaderCalls
-from liftbridge.client._publish.numbering import FIELDS_SIZE, PartitionQueue, is_forgotten, lacks_earlier
-from liftbridge.client._publish.partitioners import Partitioner
-from liftbridge.client._publish.quota_delays import TELL_DELAYS, Delays
-from liftbridge.client._publish.unacked import Unacked
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.wakeups import Wakeup
 from liftbridge.client.errors import (
@@ -61,6 +58,7 @@ from liftbridge.client.errors import (
     PartitionReadonlyError,
     PermissionDeniedError,
     PublishError,
+    Reason,
     RpcError,
     StatusCode,
     TlsError,
@@ -70,14 +68,16 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import Ack, AckPolicy, Outgoing, ack_of, wrong_type
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
+from liftbridge.util.backoff import Backoff
 
 _BATCH_BYTES = 256 * 1024
-_REFILLED_BYTES = 1 << 20  # protobuf keeps every value that a request has had while the request lives
-_LONGEST_PAUSE = 1.0  # before refused messages are sent again
-_TRUSTED_BYTES = 1 << 20  # servers take requests of 4 MiB unless they are configured otherwise
-_MOST_NUMBERED = 50_000  # messages in flight; servers remember where the last 65,536 of a producer are
+_REQUEST_REUSE_BYTES = 1 << 20  # protobuf frees the old values of a reused request only with the request
+_MAX_RESEND_DELAY = 1.0  # maximum seconds before rejected messages are resent
+_SAFE_MESSAGE_BYTES = 1 << 20  # safely below the servers' default request limit of 4 MiB
+_MAX_NUMBERED_IN_FLIGHT = 50_000  # servers remember the offsets of a producer's last 65,536 messages
 _NUMBERS_POLL_INTERVAL = 1.0
-_SUSPICIOUS_BREAKS = 3  # calls; a proxy that cuts them loses nothing, but makes the publisher very slow
+_MAX_KEPT_FAILURES = 1000  # failed futures that `flush` may still have to report
+_BROKEN_CALLS_BEFORE_WARNING = 3  # a proxy that keeps cutting calls loses nothing, but is very slow
 _Code = api_pb2.PublishAsyncError
 _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.BAD_REQUEST: (PublishError, StatusCode.INVALID_ARGUMENT),
@@ -88,16 +88,18 @@ _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.ENCRYPTION_FAILED: (PublishError, StatusCode.INTERNAL),
     _Code.PERMISSION_DENIED: (PermissionDeniedError, StatusCode.PERMISSION_DENIED),
 }
-# Without NATS, without a leader, or with a full disk. The same message may be stored later.
-_PASSING = (_Code.INTERNAL, _Code.UNKNOWN)
-# The server refuses every call of this client.
-_FINAL = (StatusCode.UNAUTHENTICATED, StatusCode.PERMISSION_DENIED, StatusCode.UNIMPLEMENTED)
+# Temporary failures, such as no NATS connection, no leader or a full disk. A retry may succeed.
+_RETRYABLE_CODES = (_Code.INTERNAL, _Code.UNKNOWN)
+# Statuses with which the server would reject any further call of this client.
+_FATAL_STATUSES = (StatusCode.UNAUTHENTICATED, StatusCode.PERMISSION_DENIED, StatusCode.UNIMPLEMENTED)
+# Rejections after which only a message with a sequence number can be resent safely.
+_RESEND_IF_NUMBERED = (Reason.EARLIER_MESSAGES_MISSING, Reason.NATS_UNAVAILABLE, Reason.OUTCOME_UNKNOWN)
 
 logger = logging.getLogger("liftbridge.client")
 
 
 class Publisher:
-    """Many messages in flight to one stream; made by `Client.publisher`."""
+    """A pipelined publisher for one stream, created by `Client.publisher`."""
 
     def __init__(
         self,
@@ -113,7 +115,7 @@ class Publisher:
         at_least_once: bool,
         retry_timeout: float = Options.retry_timeout,
         numbered: bool = False,
-        key_warnings: KeyWarnings | None = None,
+        key_warnings: UnpartitionedKeyWarner | None = None,
     ) -> None:
         if max_in_flight < 1 or max_bytes < 1 or not ack_timeout > 0:
             raise ValueError("max_in_flight, max_bytes and ack_timeout must be positive")
@@ -122,7 +124,7 @@ class Publisher:
         self._options = options
         self._policy = policy
         self._partitioner = partitioner
-        self._key_warnings = key_warnings or KeyWarnings(router, options)
+        self._key_warnings = key_warnings or UnpartitionedKeyWarner(router, options)
         self._partitions = 0
         self._max_in_flight = max_in_flight
         self._max_bytes = max_bytes
@@ -130,40 +132,40 @@ class Publisher:
         self._retry_timeout = retry_timeout
         self._at_least_once = at_least_once
         self._request = self._make_request()
-        self._refilled = 0
+        self._reused_bytes = 0
         self._number = 0
         self._unsent: deque[PublishFuture] = deque()
         # By correlation id, in the order in which they were sent.
         self._in_flight: dict[str, PublishFuture] = {}
         self._bytes = 0
         self._work = anyio.Event()
-        self._settled = Wakeup()  # some messages are settled
-        self._refused: list[PublishFuture] = []  # of those in flight, the ones to be sent again
+        self._settled = Wakeup()  # woken when messages get their results
+        self._refused: list[PublishFuture] = []  # messages in flight that must be resent
         self._refusal = Wakeup()
-        self._last_refusal = ""  # why messages were sent again since the last ack
-        self._trusted = _TRUSTED_BYTES
+        self._last_refusal = ""  # the reason for the latest resend since the last ack
+        self._safe_bytes = _SAFE_MESSAGE_BYTES
         self._largest_acked = 0
-        self._answered = -math.inf  # when the call to any server has brought an answer last
-        self._delays = Delays(stream, ack_timeout, retry_timeout)
+        self._responded_at = -math.inf  # when the main call last received a response
+        self._delays = QuotaDelayTracker(stream, ack_timeout, retry_timeout)
         self._failed: list[PublishFuture] = []
-        self._progress = False  # whether the call at hand has brought an answer
-        self._stored = False  # whether it has brought an ack
-        self._renewing = False  # it is to end, as its token is not valid any more
-        self._unacked = Unacked(stream)
+        self._progress = False  # whether the current call has received a response
+        self._stored = False  # whether the current call has received an ack
+        self._renewing = False  # the current call must end because its token has expired
+        self._fire_and_forget = FireAndForgetTracker(stream)
         self._numbered = numbered
-        # When to ask again whether the cluster takes numbers, as it does once its upgrade is finished.
+        # When to recheck whether the cluster supports sequence numbers, which an upgrade may enable.
         self._next_numbers_check = math.inf if numbered or policy is AckPolicy.NONE else 0.0
-        self._queues: dict[int, PartitionQueue] = {}  # with numbers: by partition
-        self._held = 0  # messages in the queues
-        self._moving: set[int] = set()  # partitions whose queues have stopped to change servers
-        self._leaders = LeaderCalls(self._queues, self._receive, self._leave)
-        self._broken_calls = 0  # behind a proxy
+        self._queues: dict[int, PartitionSendQueue] = {}  # by partition; used only with sequence numbers
+        self._held = 0  # messages that stopped queues hold back
+        self._moving: set[int] = set()  # partitions whose queues have stopped to switch servers
+        self._leaders = LeaderCalls(self._queues, self._receive, self._on_leader_call_ended)
+        self._broken_calls = 0  # counted only behind a proxy
         self._closed = False
         self._open = False  # a call is open
-        self._ending = False  # it is to be ended in order
+        self._ending = False  # `flush` has requested a clean end of the call
         self._ended = anyio.Event()
 
-    # The caller's side.
+    # The public API.
 
     async def send(
         self,
@@ -174,38 +176,40 @@ class Publisher:
         partition: int | None = None,
         expected_offset: int = -1,
     ) -> PublishFuture:
-        """Send a message; waits only while too many are on their way.
+        """Queue a message for sending. This waits only while `max_in_flight` or `max_bytes` is reached.
 
         Args:
-            key: the key; the same key goes to the same partition with the partitioner `by_key`.
-            headers: the publisher's own headers.
-            partition: where it goes, None for what the partitioner says.
-            expected_offset: the offset it must get, -1 for any.
+            key: The message key, which partitioners and compaction use.
+            headers: Headers to deliver to subscribers with the message.
+            partition: The target partition, or None to let the partitioner choose.
+            expected_offset: The offset that the message must get, or -1 for any.
 
         Returns:
             A future for the ack.
 
         Raises:
-            NotFoundError: the partitioner needs the number of partitions, and there is no such stream.
-            ClientClosedError: the publisher is closed.
+            NotFoundError: The partitioner needs the number of partitions, and the stream does not exist.
+            ClientClosedError: The publisher is closed.
         """
         if self._is_full():
             await self._wait_for_room()
         if partition is None:
-            partition = await self._choose(key, value) if key or self._partitioner is not None else 0
+            partition = (
+                await self._choose_partition(key, value) if key or self._partitioner is not None else 0
+            )
         return self._enqueue(value, key, headers, partition, expected_offset)
 
     async def send_batch(self, messages: Iterable[bytes | Outgoing]) -> list[PublishFuture]:
-        """Send many messages; waits while too many are on their way.
+        """Queue many messages for sending, waiting whenever `max_in_flight` or `max_bytes` is reached.
 
         Args:
-            messages: values, or messages with keys and headers.
+            messages: Plain values, or `Outgoing` messages with keys and headers.
 
         Returns:
-            Their futures, in the same order.
+            The futures for the acks, in the same order.
 
         Raises:
-            LiftbridgeError: as `send` does; the messages before that one are sent.
+            LiftbridgeError: As in `send`. The messages before the failing one are still sent.
         """
         futures: list[PublishFuture] = []
         for message in messages:
@@ -216,15 +220,19 @@ class Publisher:
             else:
                 value, key, headers, partition = message, b"", None, None
             if partition is None:
-                partition = await self._choose(key, value) if key or self._partitioner is not None else 0
+                partition = (
+                    await self._choose_partition(key, value) if key or self._partitioner is not None else 0
+                )
             futures.append(self._enqueue(value, key, headers, partition, -1))
         return futures
 
     async def flush(self) -> None:
-        """Wait until everything that was sent is settled; without acks, until the server has taken it.
+        """Wait until every message is acknowledged or has failed.
+
+        With `AckPolicy.NONE`, wait until the server has read all messages.
 
         Raises:
-            LiftbridgeError: the first error of a message whose future nobody has awaited.
+            LiftbridgeError: The first error of a message whose future was not awaited.
         """
         while True:
             while self.outstanding:
@@ -232,8 +240,8 @@ class Publisher:
             if self._policy is not AckPolicy.NONE or not self._open:
                 break
             await self._end_call()
-            # Messages that the server has refused are sent again, and may already be on the next call.
-            if not self.outstanding and not self._unacked.unconfirmed:
+            # Rejected messages are resent, and may already be on the next call.
+            if not self.outstanding and not self._fire_and_forget.unconfirmed:
                 break
         failed, self._failed = self._failed, []
         for future in failed:
@@ -242,9 +250,10 @@ class Publisher:
                 raise future.error
 
     async def _end_call(self) -> None:
-        """Have the server say that it has read everything: it answers the end of our messages with its own.
+        """Close the sending side of the call, and wait until the server ends the call in response.
 
-        Without acks nothing else tells, and a connection that is closed drops what it has not sent.
+        Without acks, this is the only proof that the server has read everything. Closing the connection
+        earlier would drop unsent data.
         """
         self._ended = anyio.Event()
         self._ending = True
@@ -254,24 +263,22 @@ class Publisher:
 
     @property
     def outstanding(self) -> int:
-        """Messages that are not settled yet."""
+        """The number of messages that are neither acknowledged nor failed."""
         return len(self._in_flight) + len(self._unsent) + self._held
 
     @property
     def maybe_lost(self) -> int:
-        """With `AckPolicy.NONE`: how many messages were refused, or sent on a call that broke."""
-        return self._unacked.maybe_lost
+        """With `AckPolicy.NONE`, the number of messages that were rejected or sent on a call that broke."""
+        return self._fire_and_forget.maybe_lost
 
     def _is_full(self) -> bool:
         return self.outstanding >= self._max_in_flight or self._bytes >= self._max_bytes
 
     async def _wait_for_room(self) -> None:
-        while self._is_full():
-            if self._closed:
-                break
+        while self._is_full() and not self._closed:
             await self._settled.wait()
 
-    async def _choose(self, key: bytes, value: bytes) -> int:
+    async def _choose_partition(self, key: bytes, value: bytes) -> int:
         if self._partitioner is None:
             self._key_warnings.note(self._stream)
             return 0
@@ -290,11 +297,11 @@ class Publisher:
         self, value: bytes, key: bytes, headers: Mapping[str, bytes] | None, partition: int, expected: int
     ) -> PublishFuture:
         if self._closed:
-            raise ClientClosedError("the publisher is closed: use it inside of its `async with` block")
+            raise ClientClosedError("the publisher is closed: use it inside its `async with` block")
         self._number += 1
-        # One request is filled again and again, which costs a third of making one. It keeps what it had.
-        if self._refilled > _REFILLED_BYTES:
-            self._request, self._refilled = self._make_request(), 0
+        # Reusing a request costs a third of creating one. It is replaced now and then to free old values.
+        if self._reused_bytes > _REQUEST_REUSE_BYTES:
+            self._request, self._reused_bytes = self._make_request(), 0
         request = self._request
         try:
             request.key = key
@@ -305,7 +312,7 @@ class Publisher:
             if headers:
                 request.headers.update(headers)
         except TypeError as error:
-            self._request = self._make_request()  # this one may have some of the headers
+            self._request = self._make_request()  # the old request may hold some of the headers
             raise wrong_type(error, value, key, headers) from None
         raw = request.SerializeToString()
         if headers:
@@ -314,22 +321,22 @@ class Publisher:
         future = PublishFuture(correlation_id, prefix + raw, partition)
         self._unsent.append(future)
         self._bytes += future.bytes
-        self._refilled += future.bytes
+        self._reused_bytes += future.bytes
         if not self._work.is_set():
             self._work.set()
         return future
 
-    # The publisher's own tasks.
+    # Background tasks.
 
     async def run(self) -> None:
-        """Keep a call open while there is something to send; runs until it is cancelled."""
+        """Send queued messages until cancelled. `Client.publisher` runs this; applications do not."""
         try:
             await self._serve_calls()
         finally:
             self.close("the publisher has ended")
 
     async def _serve_calls(self) -> None:
-        outage: Pauses | None = None
+        outage: RetryBudget | None = None
         while True:
             try:
                 while not self.outstanding:
@@ -339,20 +346,21 @@ class Publisher:
                 self._fail_all(error)
             except RpcError as error:
                 self._open = False
-                self._unacked.call_broke(error.message)
+                self._fire_and_forget.call_broke(error.message)
                 if self._ending:
                     self._ended.set()
                     continue
-                if error.code in _FINAL and not self._progress:
+                if error.code in _FATAL_STATUSES and not self._progress:
                     self._refuse_all(error)
                     continue
                 if error.code is StatusCode.RESOURCE_EXHAUSTED:
-                    # A message was too long for the server. The next time, each that may be goes alone.
-                    self._trusted = 0
+                    # A message was too large. From now on, send separately any message that is larger than
+                    # all acknowledged ones.
+                    self._safe_bytes = 0
                 if self._on_lost_call(error):
                     outage = None
                 if outage is None:
-                    outage = Pauses(self._options.retry_timeout, self._options.retry_pause)
+                    outage = RetryBudget(self._options.retry_timeout, self._options.retry_pause)
                 self._router.prefer_another()
                 if not await outage.wait():
                     self._fail_all(error)
@@ -364,27 +372,32 @@ class Publisher:
             await self._work.wait()
 
     async def _serve_call(self) -> None:
-        """One call of PublishAsync, until it is lost; always ends with an RpcError."""
+        """Serve one PublishAsync call until it ends, and raise the RpcError that ended it."""
         self._progress = False
         try:
             with anyio.fail_after(self._options.connect_timeout):
                 connection = await self._router.any_connection()
-                call = await connection.call("PublishAsync", metadata=TELL_DELAYS)
+                call = await connection.call("PublishAsync", metadata=REPORT_DELAYS)
         except TimeoutError as error:
             raise RpcError(StatusCode.UNAVAILABLE, "no server takes the messages") from error
-        self._take_back()
+        self._requeue_in_flight()
         self._stored = self._renewing = False
-        self._unacked.forget_all()
+        self._fire_and_forget.forget_all()
         lost: list[RpcError] = []
         self._open = True
         with call:
             async with anyio.create_task_group() as tasks:
                 self._leaders.begin(tasks)
-                for work in (self._send, self._receive, partial(self._watch, connection), self._repeat):
+                for work in (
+                    self._send,
+                    self._receive,
+                    partial(self._watch_timeouts, connection),
+                    self._resend,
+                ):
                     tasks.start_soon(protected(self._until_lost), work, call, lost, tasks.cancel_scope)
         if connection.maybe_proxied and self._policy is not AckPolicy.NONE:
             self._broken_calls += 1
-            if self._broken_calls == _SUSPICIOUS_BREAKS:
+            if self._broken_calls == _BROKEN_CALLS_BEFORE_WARNING:
                 logger.warning(
                     "publisher of stream %r: its calls keep breaking: %s", self._stream, lost[0].message
                 )
@@ -401,10 +414,10 @@ class Publisher:
 
     async def _send(self, call: Call) -> None:
         unsent = self._unsent
-        silent = self._policy is AckPolicy.NONE
+        no_acks = self._policy is AckPolicy.NONE
         while True:
-            if self._renewing and not silent:
-                await anyio.sleep_forever()  # the call ends when all messages are answered
+            if self._renewing and not no_acks:
+                await anyio.sleep_forever()  # the call ends once all messages have a response
             while self._renewing or not unsent:
                 if self._ending or self._renewing:
                     await call.send(b"", last=True)
@@ -414,22 +427,22 @@ class Publisher:
             if not self._numbered and anyio.current_time() >= self._next_numbers_check:
                 await self._begin_numbering()
                 continue
-            taken = max(self._trusted, self._largest_acked)
-            if unsent[0].bytes > taken:
+            max_size = max(self._safe_bytes, self._largest_acked)
+            if unsent[0].bytes > max_size:
                 await self._send_alone()
                 continue
             if self._numbered:
-                await self._send_numbered(call, taken)
+                await self._send_numbered(call, max_size)
             else:
-                await call.send(self._take_frames(taken))
+                await call.send(self._take_frames(max_size))
             await anyio.lowlevel.checkpoint()
 
     async def _begin_numbering(self) -> None:
-        """Number the messages from now on if the cluster has begun to take numbers."""
+        """Switch to sequence numbers if the cluster now supports them."""
         if not await self._router.takes_numbers():
             self._next_numbers_check = anyio.current_time() + _NUMBERS_POLL_INTERVAL
             return
-        # Messages without a number must not be sent again as numbered ones are.
+        # Wait for unnumbered messages first, because resending them is not safe.
         while self._in_flight:
             await self._settled.wait()
         self._numbered = True
@@ -439,10 +452,10 @@ class Publisher:
             future.frame = message_prefix(len(request) + FIELDS_SIZE) + request
 
     def _take_frames(self, largest: int) -> bytes:
-        """Return the next messages without numbers, which count as sent."""
+        """Dequeue the next batch of unnumbered messages, mark them as sent, and return their bytes."""
         unsent = self._unsent
-        silent = self._policy is AckPolicy.NONE
-        remembering = silent and self._router.renews_token
+        no_acks = self._policy is AckPolicy.NONE
+        remembering = no_acks and self._router.renews_token
         now = anyio.current_time()
         frames: list[bytes] = []
         size = 0
@@ -450,9 +463,9 @@ class Publisher:
             future = unsent.popleft()
             frames.append(future.frame)
             size += future.bytes
-            if silent:
+            if no_acks:
                 if remembering:
-                    self._unacked.remember(future)
+                    self._fire_and_forget.remember(future)
                 self._bytes -= future.bytes
                 future.settle(None)
             else:
@@ -460,28 +473,28 @@ class Publisher:
                 if future.give_up == math.inf:
                     future.give_up = now + self._retry_timeout
                 self._in_flight[future.correlation_id] = future
-        if silent:
-            self._unacked.note_sent(len(frames))
+        if no_acks:
+            self._fire_and_forget.note_sent(len(frames))
             self._router.leaders.avoid(self._stream)
             self._settled.wake()
         return b"".join(frames)
 
     async def _send_numbered(self, call: Call, largest: int) -> None:
         """Send the next messages, each to the leader of its partition or on `call`."""
-        while len(self._in_flight) >= _MOST_NUMBERED:
+        while len(self._in_flight) >= _MAX_NUMBERED_IN_FLIGHT:
             await self._settled.wait()
         unsent = self._unsent
         now = anyio.current_time()
         batches: dict[Connection | None, list[bytes]] = {}
-        ways: dict[int, tuple[PartitionQueue, list[bytes]]] = {}
+        routes: dict[int, tuple[PartitionSendQueue, list[bytes]]] = {}
         size = 0
         while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
             future = unsent.popleft()
-            way = ways.get(future.partition)
-            if way is None:
-                queue = self._steer(future)
-                way = ways[future.partition] = queue, batches.setdefault(queue.leader, [])
-            queue, frames = way
+            route = routes.get(future.partition)
+            if route is None:
+                queue = self._route(future)
+                route = routes[future.partition] = queue, batches.setdefault(queue.leader, [])
+            queue, frames = route
             if queue.stopped:
                 queue.held.append(future)
                 self._held += 1
@@ -498,8 +511,11 @@ class Publisher:
                 data = b"".join(frames)
                 await (call.send(data) if leader is None else self._leaders.send(leader, data))
 
-    def _steer(self, future: PublishFuture) -> PartitionQueue:
-        """Return the queue of a message. It changes to the best server, or stops until it can."""
+    def _route(self, future: PublishFuture) -> PartitionSendQueue:
+        """Return a message's queue.
+
+        If its best server has changed, switch now or stop the queue until it can.
+        """
         queue = self._queue_of(future)
         leader = self._router.leaders.connection(self._stream, future.partition)
         if leader is not queue.leader and not queue.stopped:
@@ -508,11 +524,11 @@ class Publisher:
             else:
                 queue.stopped = True
                 self._moving.add(future.partition)
-                self._refusal.wake()  # `_repeat` continues it if its messages get no acks
+                self._refusal.wake()  # `_resend` restarts the queue if no acks arrive
         return queue
 
-    def _leave(self, leader: Connection) -> None:
-        """The call to a leader is over. What has no ack from it goes through any server."""
+    def _on_leader_call_ended(self, leader: Connection) -> None:
+        """Resend through any server the messages that a leader's ended call has not acknowledged."""
         partitions = [partition for partition, queue in self._queues.items() if queue.leader is leader]
         if not all(self._queues[partition].settled for partition in partitions):
             self._router.leader_failed(leader)
@@ -520,14 +536,14 @@ class Publisher:
             self._queues[partition].leader = None
         self._restart(partitions)
 
-    def _queue_of(self, future: PublishFuture) -> PartitionQueue:
+    def _queue_of(self, future: PublishFuture) -> PartitionSendQueue:
         queue = self._queues.get(future.partition)
         if queue is None:
-            queue = self._queues[future.partition] = PartitionQueue()
+            queue = self._queues[future.partition] = PartitionSendQueue()
         return queue
 
     async def _send_alone(self) -> None:
-        """Publish the next message, which may be too long for the server, by a call of its own."""
+        """Publish the next message in a separate call, because it may exceed the server's size limit."""
         while self._in_flight or self._held:
             await self._settled.wait()
         if not self._unsent:  # the publisher was closed
@@ -540,7 +556,7 @@ class Publisher:
         fields = None
         if self._numbered:
             queue = self._queue_of(future)
-            queue.leader = None  # the end of a call to a leader does not concern this message
+            queue.leader = None  # so that the end of a leader's call does not resend this message
             fields = partial(queue.fields, future)
         try:
             ack = await publish_one(
@@ -565,16 +581,16 @@ class Publisher:
 
     async def _receive(self, call: Call) -> None:
         decode = api_pb2.PublishResponse.FromString
-        while answers := await call.receive():
-            for raw in answers:
+        while responses := await call.receive():
+            for raw in responses:
                 response = decode(raw)
                 ack = response.ack
                 future = self._in_flight.get(response.correlationId or ack.correlationId)
-                if future is None:  # it came too late, or nobody waits for it
+                if future is None:  # a late response, or one for which no future is waiting
                     if response.HasField("delay"):
                         self._delays.note(response.delay, self._in_flight)
                     elif self._policy is AckPolicy.NONE and response.HasField("asyncError"):
-                        self._on_unacked_refusal(response.correlationId, response.asyncError)
+                        self._on_fire_and_forget_refusal(response.correlationId, response.asyncError)
                     continue
                 if response.HasField("asyncError"):
                     self._on_refusal(call, future, response.asyncError)
@@ -593,99 +609,97 @@ class Publisher:
             self._settled.wake()
             self._progress = True
             if call not in self._leaders:
-                self._answered = anyio.current_time()
+                self._responded_at = anyio.current_time()
                 self._end_for_renewal(call)
             await anyio.lowlevel.checkpoint()
-        self._unacked.confirm()
+        self._fire_and_forget.confirm()
         if self._renewing:
             self._router.note_refusal(call.token)
         raise RpcError(StatusCode.UNAVAILABLE, "the server has ended PublishAsync", may_have_run=True)
 
-    def _on_unacked_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:
+    def _on_fire_and_forget_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
         refusal = kind(status, error.message, reason=error.reasonCode)
-        again = self._unacked.refused(correlation_id, refusal, renewing=self._renewing)
-        if again is not None:
-            # `_send` ends the call in order, so that the server answers everything that was sent.
+        resend = self._fire_and_forget.refused(correlation_id, refusal, renewing=self._renewing)
+        if resend is not None:
+            # `_send` closes the call cleanly, so that the server responds to everything that was sent.
             self._renewing = True
-            self._in_flight[correlation_id] = again
-            self._refused.append(again)
-            self._bytes += again.bytes
+            self._in_flight[correlation_id] = resend
+            self._refused.append(resend)
+            self._bytes += resend.bytes
             self._work.set()
 
     def _on_refusal(self, call: Call, future: PublishFuture, error: api_pb2.PublishAsyncError) -> None:
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
         refusal = kind(status, error.message, reason=error.reasonCode)
         if self._stored and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
-            # Servers look at the token of the call again for each message, and it may have expired.
+            # Servers recheck the call's token for each message, so it may have expired during the call.
             if call in self._leaders:
                 self._router.note_refusal(call.token)
-                raise refusal  # ends this call, and its messages go through any server
+                raise refusal  # ends this leader's call; its messages are resent through any server
             self._renewing = True
             future.deadline = math.inf
             self._refused.append(future)
             return
-        if is_too_large(refusal):
+        if refusal.reason == Reason.MESSAGE_TOO_LARGE:
             refusal = MessageTooLargeError(status, error.message, reason=refusal.reason)
-        elif self._numbered and (
-            lacks_earlier(refusal)
-            or lacks_nats(refusal)
-            or (is_unknown(refusal) and not is_forgotten(refusal))
-        ):
+        elif self._numbered and refusal.reason in _RESEND_IF_NUMBERED:
             leader = self._queues[future.partition].leader
-            if leader is not None and not lacks_earlier(refusal):
+            if leader is not None and refusal.reason != Reason.EARLIER_MESSAGES_MISSING:
                 self._router.leader_failed(leader)
             if anyio.current_time() < future.give_up:
-                if not lacks_earlier(refusal):
+                if refusal.reason != Reason.EARLIER_MESSAGES_MISSING:
                     self._last_refusal = refusal.message
-                self._send_again(future)
+                self._schedule_resend(future)
                 return
             refusal = UnknownOutcomeError(status, error.message, may_have_run=True, reason=refusal.reason)
-        elif is_unknown(refusal) and not self._at_least_once:
+        elif is_outcome_unknown(refusal) and not self._at_least_once:
             refusal = UnknownOutcomeError(status, error.message, may_have_run=True, reason=refusal.reason)
         elif (
-            error.code in _PASSING
-            and (self._at_least_once or passes_soon(refusal))
+            error.code in _RETRYABLE_CODES
+            and (self._at_least_once or refusal.reason == Reason.PUBLISH_AGAIN)
             and anyio.current_time() < future.give_up
         ):
             self._last_refusal = refusal.message
-            self._send_again(future)
+            self._schedule_resend(future)
             return
         self._settle(future, None, refusal)
 
     def _end_for_renewal(self, call: Call) -> None:
-        """End the call if its token has expired and all of its messages are answered.
+        """End the call if its token has expired and all its messages have a response.
 
-        The next call gets a new token, and the refused messages.
+        The next call uses a fresh token and resends the rejected messages.
         """
         if not self._renewing:
             return
         if self._policy is AckPolicy.NONE:
-            return  # nobody knows whether all are answered before the server ends the call
+            return  # without acks, only the end of the call shows that no response is pending
         unanswered = [each for each in self._in_flight.values() if not each.refused]
         if not set(unanswered) - set(self._refused):
             self._router.note_refusal(call.token)
             raise RpcError(StatusCode.UNAVAILABLE, "the token is not valid any more")
 
-    async def _repeat(self, call: Call) -> None:
-        """Send refused messages again, with longer and longer pauses while the server refuses them."""
-        pause = self._options.retry_pause
+    async def _resend(self, call: Call) -> None:
+        """Resend rejected messages, with exponential backoff while the server keeps rejecting them."""
+        backoff = Backoff(self._options.retry_pause, _MAX_RESEND_DELAY)
+        pause = backoff.next_delay()
         while True:
             while not self._has_refused():
-                pause = self._options.retry_pause
+                backoff.reset()
+                pause = backoff.next_delay()
                 await self._refusal.wait()
             await anyio.sleep(pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            pause = backoff.next_delay()
             if self._numbered:
                 self._restart([key for key, each in self._queues.items() if each.stopped and each.answered])
             else:
-                # An ack may have come all the same.
-                again = [each for each in self._refused if self._in_flight.pop(each.correlation_id, None)]
+                # Skip messages whose ack has arrived in the meantime.
+                resend = [each for each in self._refused if self._in_flight.pop(each.correlation_id, None)]
                 self._refused = []
-                self._unsent.extendleft(reversed(again))
+                self._unsent.extendleft(reversed(resend))
             self._work.set()
-            self._settled.wake()  # `_send_alone` may wait until nothing is in flight
-            await anyio.sleep(pause)  # for the answers
+            self._settled.wake()  # `_send_alone` may be waiting until nothing is in flight
+            await anyio.sleep(pause)  # allow time for the responses
 
     def _has_refused(self) -> bool:
         if self._numbered:
@@ -693,7 +707,7 @@ class Publisher:
         return bool(self._refused)
 
     def _restart(self, partitions: list[int]) -> None:
-        """Let queues continue, with their messages that have no ack."""
+        """Resume the queues of `partitions`, starting with their unacknowledged messages."""
         if not partitions:
             return
         unsettled: dict[int, list[PublishFuture]] = {partition: [] for partition in partitions}
@@ -706,10 +720,10 @@ class Publisher:
             self._unsent.extendleft(reversed(queue.restart(futures)))
         self._moving.difference_update(partitions)
         self._work.set()
-        self._settled.wake()  # `_send_alone` may wait until nothing is in flight
+        self._settled.wake()  # `_send_alone` may be waiting until nothing is in flight
 
-    async def _watch(self, connection: Connection, call: Call) -> None:
-        """Give up messages whose ack does not come, or send them again."""
+    async def _watch_timeouts(self, connection: Connection, call: Call) -> None:
+        """Fail or resend messages whose acks time out."""
         while True:
             now = anyio.current_time()
             due = min((future.deadline for future in self._in_flight.values()), default=math.inf)
@@ -718,35 +732,35 @@ class Publisher:
             else:
                 self._on_overdue(connection, now)
                 self._settled.wake()
-            self._end_for_renewal(call)  # the last answer may have come from a leader
+            self._end_for_renewal(call)  # the last pending response may have come on a leader's call
 
     def _on_overdue(self, connection: Connection, now: float) -> None:
         """Handle the messages whose acks are overdue. Raises RpcError to end the call on `connection`."""
         text = f"no ack came in {self._ack_timeout:g} s"
-        repeats = self._at_least_once or self._numbered
+        may_resend = self._at_least_once or self._numbered
         late: set[Connection | None] = set()
         stalled = False
         for future in [future for future in self._in_flight.values() if future.deadline <= now]:
             leader = self._queues[future.partition].leader if self._numbered else None
             late.add(leader)
-            if not repeats or now >= future.give_up:
+            if not may_resend or now >= future.give_up:
                 error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
                 self._settle(future, None, error)
             elif leader is None:
-                stalled = now > self._answered + self._ack_timeout
-                self._send_again(future)
+                stalled = now > self._responded_at + self._ack_timeout
+                self._schedule_resend(future)
         for leader in late:
             if leader is not None:
                 self._router.leader_failed(leader)
                 self._leaders.end(leader)
-            elif repeats and connection.is_silent_since(now - self._ack_timeout):
+            elif may_resend and connection.is_silent_since(now - self._ack_timeout):
                 connection.retire()
                 stalled = True
         if stalled:
             raise RpcError(StatusCode.UNAVAILABLE, text, may_have_run=True)
 
-    def _send_again(self, future: PublishFuture) -> None:
-        """The server goes on answering, only not with an ack for this message."""
+    def _schedule_resend(self, future: PublishFuture) -> None:
+        """Schedule a message for resending on the current call, which is still working."""
         future.deadline = math.inf
         if not self._numbered:
             self._refused.append(future)
@@ -762,13 +776,13 @@ class Publisher:
             self._queues[future.partition].settle(future)
         future.settle(ack, error)
         if error is not None:
-            if len(self._failed) >= 1000:
-                self._failed = [failed for failed in self._failed if not failed.seen][:1000]
-            if len(self._failed) < 1000:
+            if len(self._failed) >= _MAX_KEPT_FAILURES:
+                self._failed = [failed for failed in self._failed if not failed.seen][:_MAX_KEPT_FAILURES]
+            if len(self._failed) < _MAX_KEPT_FAILURES:
                 self._failed.append(future)
 
-    def _take_back(self) -> None:
-        """What has no answer is sent again, before all else."""
+    def _requeue_in_flight(self) -> None:
+        """Move all messages in flight back to the front of the send queue."""
         if self._numbered:
             self._restart(list(self._queues))
         else:
@@ -777,19 +791,19 @@ class Publisher:
         self._refused = []
 
     def _on_lost_call(self, error: RpcError) -> bool:
-        """Settle what was sent and may not be sent again; True if the call had got something done."""
-        if len(self._in_flight) == 1 and is_too_large(error) and not self._at_least_once:
+        """Fail the messages in flight that cannot be resent safely. Return whether the call made progress."""
+        if len(self._in_flight) == 1 and error.reason == Reason.MESSAGE_TOO_LARGE and not self._at_least_once:
             (future,) = self._in_flight.values()
             self._settle(future, None, MessageTooLargeError(error.code, error.message))
         elif self._numbered:
-            pass  # all messages without an ack are sent again
+            pass  # all unacknowledged messages can be resent safely
         elif not error.may_have_run and not self._at_least_once:
-            # Nobody has looked at the call, and it was the first: it is as if nothing had been sent.
+            # The server never processed the call, so its messages count as never sent.
             for future in self._in_flight.values():
                 future.give_up = math.inf
-            self._take_back()
+            self._requeue_in_flight()
         elif not self._at_least_once:
-            refused = set(self._refused)  # they were not stored
+            refused = set(self._refused)  # rejected messages are known not to be stored
             for future in [each for each in self._in_flight.values() if each not in refused]:
                 self._settle(future, None, lost_ack(error))
         self._settled.wake()
@@ -797,11 +811,11 @@ class Publisher:
         return progress
 
     def _refuse_all(self, error: RpcError) -> None:
-        """The server has refused the call, so it has stored nothing of it."""
+        """Fail all messages after the server has rejected the whole call without storing any of them."""
         if not self._at_least_once:
             for future in self._in_flight.values():
                 future.give_up = math.inf
-        self._take_back()
+        self._requeue_in_flight()
         self._fail_all(error)
 
     def _fail_all(self, error: RpcError) -> None:
@@ -812,7 +826,7 @@ class Publisher:
         self._held = 0
         self._moving.clear()
         for future in self._unsent:
-            # What came back from a lost call may have been stored.
+            # A message that was requeued from a lost call may already be stored.
             maybe = (self._at_least_once or self._numbered) and future.give_up != math.inf
             unknown = UnknownOutcomeError(error.code, error.message, may_have_run=True)
             self._settle(future, None, unknown if maybe else error)
@@ -821,12 +835,12 @@ class Publisher:
         self._settled.wake()
 
     def close(self, reason: str) -> None:
-        """Take no more messages; what is not settled fails."""
+        """Stop accepting messages and fail the outstanding ones. Leaving the block calls this."""
         self._closed = True
-        self._unacked.call_broke(reason)
+        self._fire_and_forget.call_broke(reason)
         if self._last_refusal:
             reason += f" while the server refused them ({self._last_refusal})"
-        if self.outstanding:  # the program has left the block by an exception, and may await no future
+        if self.outstanding:  # the block exited with an exception, so the futures may never be awaited
             logger.warning(
                 "publisher of stream %r: %d messages have no ack and may be lost, because %s; call `flush` "
                 "first to wait for them",

@@ -1,7 +1,7 @@
-"""The worker's side of work queues (docs/guides/queues.md). proto/queue.proto has the rules that it keeps.
+"""The worker side of work queues. proto/queue.proto defines the protocol.
 
-`methods` has `Client.queue` and `Client.work`, `working` runs handlers, and `sync` has both without `await`.
-They take `jobs` from an `intake`. It has one of `calls` to the leader of each partition, with the `holdings`
-of the worker there. `credit` decides how many jobs it asks for, and `leases` has the thread that stands in
-for a blocked event loop. `delays` has the headers for publishers.
+`methods` implements `Client.queue` and `Client.work`. For `work`, a `supervisor` manages the `runners` that
+call the handler. Both methods take `jobs` from an `intake`, which keeps a call to each partition's leader
+(`calls`) and the state of the jobs held there (`holdings`). `credit` decides how many jobs to prefetch, and
+`leases` extends leases while the event loop is blocked. `delays` builds the headers for delayed jobs.
 """

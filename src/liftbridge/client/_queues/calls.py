@@ -1,8 +1,8 @@
-"""Keeps the call of a worker to the leader of one partition, and opens it again after faults.
+"""A worker's long-lived call to the leader of one partition, which is reopened after failures.
 
-Workers run unattended. So they try again without a limit, unless the error says that this cannot help.
+Workers run unattended, so they retry indefinitely unless the error is permanent.
 
-Invariant: jobs of a stream that was deleted are never reported to a new stream of that name.
+Invariant: the jobs of a deleted stream are never reported to a new stream of the same name.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from time import monotonic
 import anyio
 
 from liftbridge.client._connections.connection import Call, Connection
-from liftbridge.client._connections.routing import Pauses, Router
-from liftbridge.client._queues.holdings import Holdings
-from liftbridge.client._subscribe.subscription import RENEWAL, TRANSIENT
+from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
+from liftbridge.client._connections.routing import Router
+from liftbridge.client._queues.holdings import PartitionHoldings
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.wakeups import Wakeup
 from liftbridge.client.errors import (
@@ -39,25 +39,25 @@ from liftbridge.protocol.grpc_messages import message_frame
 logger = logging.getLogger("liftbridge.client")
 
 SERVICE = "/liftbridge.queue.Queue/"
-_PASSING = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.ABORTED)
-_STEADY = 1.0  # seconds of a call after which the next one follows without a pause
-_WORTH_A_WARNING = 10.0  # seconds without a call; an election takes less
+_RETRYABLE_STATUSES = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.ABORTED)
+_STABLE_UPTIME = 1.0  # seconds of uptime after which a call is reopened without backoff
+_OUTAGE_WARNING_DELAY = 10.0  # seconds without a call; longer than a leader election takes
 
 
 class WorkCall:
-    """The calls for one partition, one after the other.
+    """A worker's `Work` call for one partition, including its reconnections.
 
     Args:
-        info: the stream when the worker began.
-        opening: what each call says first, without the started jobs.
-        before_request: may change the holdings before they are told.
-        on_response: gets each response and its size, and gives it to the holdings.
+        info: The stream's metadata when the worker started.
+        opening: The first message of each call, without the list of started jobs.
+        before_request: Called before each request is built, and may change the holdings.
+        on_response: Called with each response and its size, and must apply it to the holdings.
 
     Attributes:
-        live: whether the leader has answered the call.
-        leader: the id of the server that is called; empty while it is looked up.
-        unanswered: seconds that the event loop has run since the last answer.
-        fault: why the last call has ended.
+        live: Whether the leader has responded on the current call.
+        leader: The id of the called server, or empty during the lookup.
+        unanswered: Seconds that the event loop has run since the last response.
+        fault: The error that ended the last call.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class WorkCall:
         info: StreamInfo,
         opening: queue_pb2.Open,
         before_request: Callable[[], None],
-        on_response: Callable[[Holdings, queue_pb2.WorkResponse, int], None],
+        on_response: Callable[[PartitionHoldings, queue_pb2.WorkResponse, int], None],
     ) -> None:
         self._router = router
         self._options = options
@@ -75,24 +75,24 @@ class WorkCall:
         self._before_request = before_request
         self._on_response = on_response
         self.opening = opening
-        self.holdings = Holdings(info.name, opening.partition)
+        self.holdings = PartitionHoldings(info.name, opening.partition)
         self.live = False
         self.leader = ""
         self.unanswered = 0.0
         self.fault: RpcError | None = None
-        self._served_at: float | None = None  # when a call was live last
+        self._served_at: float | None = None  # when the last established call ended
         self._warned = False
         self._leaving = False
         self._attempt = anyio.CancelScope()
         self._connection: Connection | None = None
-        self._calls = 0  # that have ended
-        self._written = 0  # the sequence up to which the socket has the requests
+        self._calls = 0  # the number of calls that have ended
+        self._written = 0  # sequence number of the last request written to the socket
         self._progress = Wakeup()
         self._extended_at = 0.0
 
     async def run(self) -> None:
-        """Make calls until the worker has left. Raises RpcError if no call can succeed."""
-        pauses = Pauses(math.inf, self._options.retry_pause)
+        """Keep a call open until the worker leaves. Raises RpcError on a permanent error."""
+        retries = RetryBudget(math.inf, self._options.retry_pause)
         while not self._leaving or self.holdings.started:
             began = monotonic()
             try:
@@ -100,36 +100,36 @@ class WorkCall:
                     await self._call()
             except RpcError as error:
                 self.fault = error
-                await self._judge(error, was_live=self._end_call())
+                await self._raise_if_permanent(error, was_live=self._end_call())
             else:
                 self._end_call()
-            if self._served_at is not None and self._served_at > began + _STEADY:
-                pauses = Pauses(math.inf, self._options.retry_pause)
+            if self._served_at is not None and self._served_at > began + _STABLE_UPTIME:
+                retries = RetryBudget(math.inf, self._options.retry_pause)
             elif not self._leaving or self.holdings.started:
-                await pauses.wait()
+                await retries.wait()
 
     def leave(self) -> None:
-        """Let `run` end when the leader has stored all results."""
+        """Make `run` return once the leader has stored all results."""
         self._leaving = True
-        self.holdings.tell()
+        self.holdings.mark_dirty()
         if not self.holdings.started and (not self.live or self.silent):
             self._attempt.cancel()
 
     async def written(self) -> bool:
-        """Wait until the socket has what there is to tell now. False if the call has ended before."""
+        """Wait until all pending changes are written to the socket. Return False if the call ends first."""
         calls, wanted = self._calls, self.holdings.sequence + 1
-        self.holdings.tell()
+        self.holdings.mark_dirty()
         while self._calls == calls and self._written < wanted:
             await self._progress.wait()
         return self._calls == calls
 
     @property
     def silent(self) -> bool:
-        """Whether an answer is overdue."""
+        """Whether a response from the leader is overdue."""
         return self.unanswered > self.holdings.reserve_seconds / 2
 
     def tick(self, seconds: float, now: float) -> None:
-        """The event loop has run for so long. Extends the lease, and gives up a dead connection."""
+        """Account for `seconds` of event loop time: extend the lease if due, and drop a dead connection."""
         self.unanswered += seconds
         if self.live and now > self._extended_at + self.holdings.reserve_seconds / 4:
             self._extended_at = now
@@ -139,7 +139,7 @@ class WorkCall:
             self.restart()
 
     def restart(self) -> None:
-        """Give up the call, because another server leads or this one does not answer."""
+        """Cancel and reopen the call, because the leader has changed or is not responding."""
         self.unanswered = 0.0
         self._attempt.cancel()
 
@@ -153,15 +153,15 @@ class WorkCall:
         connection = await self._router.leader(holdings.stream, holdings.partition, lasting=True)
         with await connection.call(f"{SERVICE}Work") as call:
             self._connection, self.unanswered = connection, 0.0
-            call.on_messages = self._take
+            call.on_messages = self._on_messages
             fault = None
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(protected(self._send), connection, call)
                 try:
                     while messages := await call.receive():
-                        self._take(messages)
+                        self._on_messages(messages)
                 except RpcError as error:
-                    fault = error  # raised here, it would come out in a group
+                    fault = error  # raising here would wrap it in an exception group
                 tasks.cancel_scope.cancel()
             if fault is not None:
                 raise fault
@@ -177,7 +177,7 @@ class WorkCall:
             try:
                 await call.send(message_frame(request.SerializeToString()), last=last)
             except RpcError:
-                return  # the receiver gets it too
+                return  # the receiving task gets the same error
             if last:
                 return
             await connection.flushed()
@@ -188,7 +188,7 @@ class WorkCall:
             self._before_request()
             request = holdings.request(monotonic())
 
-    def _take(self, messages: list[bytes]) -> bool:
+    def _on_messages(self, messages: list[bytes]) -> bool:
         self.unanswered = 0.0
         for raw in messages:
             response = queue_pb2.WorkResponse.FromString(raw)
@@ -209,7 +209,7 @@ class WorkCall:
             logger.warning("the worker gets jobs from %s again", self.holdings)
 
     def _end_call(self) -> bool:
-        """Forget the call, and return whether it was live."""
+        """Reset the state of the ended call, and return whether it had been established."""
         was_live, self.live, self._connection = self.live, False, None
         if was_live:
             self._served_at = monotonic()
@@ -221,23 +221,23 @@ class WorkCall:
             self._router.forget(self.holdings.stream)
         return was_live
 
-    async def _judge(self, error: RpcError, *, was_live: bool) -> None:
-        """Raise an error after which no call can succeed."""
-        away = math.inf if self._served_at is None else monotonic() - self._served_at
+    async def _raise_if_permanent(self, error: RpcError, *, was_live: bool) -> None:
+        """Raise `error` if it is permanent, and warn if a temporary outage lasts long."""
+        outage = math.inf if self._served_at is None else monotonic() - self._served_at
         if isinstance(error, UnsupportedError):
             raise no_queues(error) from None
         if isinstance(error, UnauthenticatedError):
-            passes = self._router.renews_token and away < RENEWAL
+            temporary = self._router.renews_token and outage < TOKEN_RENEWAL_TIMEOUT
         elif isinstance(error, NotFoundError):
-            # A server learns of a new partition a moment after others.
-            passes = not was_live and await self._stream_exists()
+            # A server may learn of a new partition slightly later than the others.
+            temporary = not was_live and await self._stream_exists()
         elif error.code is StatusCode.FAILED_PRECONDITION:
-            passes = error.reason == Reason.NOT_LEADER
+            temporary = error.reason == Reason.NOT_LEADER
         else:
-            passes = error.code in _PASSING and not isinstance(error, TlsError)
-        if not passes:
+            temporary = error.code in _RETRYABLE_STATUSES and not isinstance(error, TlsError)
+        if not temporary:
             raise error
-        if _WORTH_A_WARNING < away < math.inf and not self._warned:
+        if _OUTAGE_WARNING_DELAY < outage < math.inf and not self._warned:
             self._warned = True
             logger.warning("the worker gets no jobs from %s, and keeps trying: %s", self.holdings, error)
 
@@ -245,11 +245,11 @@ class WorkCall:
         try:
             return (await self._router.stream(self.holdings.stream)).creation_timestamp == self._created
         except (UnavailableError, TimeoutError):
-            return True  # the next call shows it
+            return True  # assume so; the next call checks again
         except NotFoundError:
             return False
 
 
 def no_queues(error: UnsupportedError) -> UnsupportedError:
-    """The error for a server that does not know the service."""
+    """Return the error for a server that does not implement work queues."""
     return UnsupportedError(error.code, "this server has no work queues: it is of an earlier version")

@@ -1,11 +1,12 @@
-"""Decides how many jobs a worker asks for, and from which partitions.
+"""Flow control for a worker: how many jobs it requests, and from which partitions.
 
-Short jobs need a reserve, or the worker waits for the network most of the time. Slow jobs must not be in a
-reserve, because other workers may be idle. So a worker keeps what it gets through in 50 ms, and gives back
-what it has beyond that when its jobs turn out slower.
+Short jobs must be prefetched into a reserve, or the worker mostly waits for the network. Slow jobs must not
+be, because other workers may be idle. A worker therefore prefetches about 50 ms of work, and releases the
+excess if its jobs turn out to be slower.
 
-The partitions that have jobs share the credit, and take turns if there is not enough for each. An empty
-partition keeps its offer, so that its next job comes at once, but that offer does not count.
+Partitions that have jobs share the credit, round-robin if there is not enough for all. An empty partition
+keeps its offer (its unused credit), so that its next job arrives immediately, but that offer does not count
+towards the total.
 """
 
 from __future__ import annotations
@@ -13,89 +14,89 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from liftbridge.client._queues.holdings import Holdings
+from liftbridge.client._queues.holdings import PartitionHoldings
 
-_PATIENCE = 0.02  # seconds without a job, beyond the round trip, after which a partition counts as empty
-_AHEAD = 0.05  # seconds of work in the reserve
-_STALLED = 0.2  # seconds that jobs may wait in a reserve which is too large, or behind running jobs
-_TOLERANCE = 4  # times the wanted reserve that a worker keeps, as the durations of jobs vary
-_RESERVE_BYTES = 16 << 20
-_MOST_STARTED = 8_000  # a leader that cannot store results gets no more than these in a new call
+_EMPTY_PARTITION_TIMEOUT = 0.02  # seconds beyond the round trip before a partition counts as empty
+_PREFETCH_SECONDS = 0.05  # seconds of work to prefetch
+_STALL_SECONDS = 0.2  # seconds that excess prefetched jobs may wait before they are released
+_RESERVE_TOLERANCE = 4  # the reserve may exceed its target by this factor, as job durations vary
+_MAX_RESERVE_BYTES = 16 << 20
+_MAX_STARTED = 8_000  # bounds the unconfirmed results that a new call must resend
 
 
-class Credit:
-    """The credit of one worker.
+class CreditAllocator:
+    """The allocator of one worker's credit, the number of jobs that leaders may send to it.
 
     Attributes:
-        partitions: the next one that gets credit is the first.
-        duration: the usual seconds of a job.
-        size: the usual bytes of a job.
-        patience: seconds after which a partition that was asked and sends nothing counts as empty.
-        started_at: when the last job was started.
+        partitions: The partitions in round-robin order, starting with the next to get credit.
+        duration: The moving average of a job's duration, in seconds.
+        size: The typical size of a job, in bytes.
+        patience: Seconds after which a partition that has credit but sends nothing counts as empty.
+        started_at: When the last job was started.
     """
 
-    def __init__(self, most_reserve: int) -> None:
-        self._most_reserve = most_reserve
-        self.partitions: deque[Holdings] = deque()
+    def __init__(self, max_reserve: int) -> None:
+        self._max_reserve = max_reserve
+        self.partitions: deque[PartitionHoldings] = deque()
         self.duration = math.inf
         self.size = 1.0
-        self.patience = _PATIENCE
+        self.patience = _EMPTY_PARTITION_TIMEOUT
         self.started_at = -math.inf
 
     def note_duration(self, seconds: float) -> None:
-        """A job has taken so long."""
+        """Add a job's duration to the moving average."""
         usual = self.duration
         self.duration = seconds if usual == math.inf else usual + (seconds - usual) / 8
 
     def note_round_trip(self, seconds: float) -> None:
-        """An answer has taken so long. To ask all partitions would make a slow server slower still."""
-        self.patience += (_PATIENCE + 2 * min(seconds, _STALLED) - self.patience) / 4
+        """Adapt `patience` to a round trip, since polling all partitions would slow a slow server further."""
+        self.patience += (_EMPTY_PARTITION_TIMEOUT + 2 * min(seconds, _STALL_SECONDS) - self.patience) / 4
 
     def share(self, waiting: int, now: float, *, starving: bool = False) -> None:
-        """Ask for jobs or give some back.
+        """Request more jobs, or release excess ones.
 
         Args:
-            waiting: how many tasks wait for a job.
-            starving: they have waited for `patience`, so all partitions are asked.
+            waiting: The number of tasks that are waiting for a job.
+            starving: Whether they have waited longer than `patience`. All partitions then get credit.
         """
         usable = [each for each in self.partitions if now < each.valid_until]
         reserved = sum([len(each.reserve) for each in usable])
-        ahead = self._ahead(waiting, now)
-        if reserved > waiting + _TOLERANCE * ahead:
-            slow = not ahead and max(self.duration, now - self.started_at) > _STALLED
-            self._give_back(usable, reserved - waiting - ahead, math.inf if slow else now)
+        target = self._prefetch_target(waiting, now)
+        if reserved > waiting + _RESERVE_TOLERANCE * target:
+            slow = not target and max(self.duration, now - self.started_at) > _STALL_SECONDS
+            self._give_back(usable, reserved - waiting - target, math.inf if slow else now)
             return
-        usable = [each for each in usable if len(each.started) < _MOST_STARTED]
+        usable = [each for each in usable if len(each.started) < _MAX_STARTED]
         busy = [each for each in usable if not each.offer or now < each.active_at + self.patience]
-        wanted = waiting + ahead - reserved - sum([each.offer for each in busy])
+        wanted = waiting + target - reserved - sum([each.offer for each in busy])
         # Small changes of a large reserve are not worth a request.
-        if busy and wanted > ahead // _TOLERANCE:
-            self._ask(busy[:wanted], wanted, now)
+        if busy and wanted > target // _RESERVE_TOLERANCE:
+            self._grant(busy[:wanted], wanted, now)
         if starving:
             for each in usable:
                 if not each.offer:
                     each.ask(1, now)
 
-    def _ahead(self, waiting: int, now: float) -> int:
-        """How many jobs the worker should have in reserve."""
-        if not waiting and now > self.started_at + _STALLED:
+    def _prefetch_target(self, waiting: int, now: float) -> int:
+        """Return the number of jobs that the worker should prefetch."""
+        if not waiting and now > self.started_at + _STALL_SECONDS:
             return 0
         at_a_time = max(1, waiting + sum([each.running for each in self.partitions]))
-        by_time = at_a_time * _AHEAD / max(self.duration, 1e-9)
-        return int(min(self._most_reserve, by_time, _RESERVE_BYTES / self.size))
+        by_time = at_a_time * _PREFETCH_SECONDS / max(self.duration, 1e-9)
+        return int(min(self._max_reserve, by_time, _MAX_RESERVE_BYTES / self.size))
 
     @staticmethod
-    def _give_back(partitions: list[Holdings], surplus: int, now: float) -> None:
-        """Take no more jobs, and release those that have waited. One slow job among many proves nothing."""
+    def _give_back(partitions: list[PartitionHoldings], surplus: int, now: float) -> None:
+        """Withdraw credit, but release only jobs that have waited, since one slow job may be an outlier."""
         for each in partitions:
-            has_waited = now > each.active_at + _STALLED and not each.expects_jobs
+            has_waited = now > each.active_at + _STALL_SECONDS and not each.expects_jobs
             count = min(surplus, len(each.reserve)) if has_waited else 0
             if count or (each.reserve and each.offer):
                 each.give_back(count)
                 surplus -= count
 
-    def _ask(self, chosen: list[Holdings], wanted: int, now: float) -> None:
+    def _grant(self, chosen: list[PartitionHoldings], wanted: int, now: float) -> None:
         each_gets, rest = divmod(wanted, len(chosen))
-        for place, each in enumerate(chosen):
-            each.ask(each_gets + (place < rest), now)
+        for index, each in enumerate(chosen):
+            each.ask(each_gets + (index < rest), now)
         self.partitions.rotate(-1 - self.partitions.index(chosen[-1]))

@@ -9,21 +9,21 @@ from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.util.quantities import INT64_MAX, SECOND
 
 DeliverAt = datetime | Timestamp | timedelta
-"""When workers get a job: at a time, or so long after the server has stored it."""
+"""When workers receive a job: at a given time, or after a delay from when the server stored it."""
 
-_LONGEST = timedelta(days=3650)
+_MAX_DELAY = timedelta(days=3650)
 
 
 def delayed(deliver_at: DeliverAt, headers: Mapping[str, bytes] | None = None) -> dict[str, bytes]:
-    """Return the headers with the one that delays a job, for `Publisher.send` and `publish_to_subject`.
+    """Return `headers` plus the header that delays a job, for `Publisher.send` and `publish_to_subject`.
 
     Raises:
-        ValueError: a datetime has no time zone, or the time is too far away.
-        TypeError: it is a number, which could mean a time or a delay.
+        ValueError: The datetime has no time zone, or the time is too far in the future.
+        TypeError: `deliver_at` is a bare number, which could mean a time or a delay.
     """
     if isinstance(deliver_at, timedelta):
-        if deliver_at > _LONGEST:
-            raise ValueError(f"a job can be delayed for {_LONGEST.days} days at most, not for {deliver_at}")
+        if deliver_at > _MAX_DELAY:
+            raise ValueError(f"a job can be delayed for {_MAX_DELAY.days} days at most, not for {deliver_at}")
         name, value = "Liftbridge-Delay", f"{milliseconds_of(max(deliver_at.total_seconds(), 0))}ms"
     elif isinstance(deliver_at, (datetime, Timestamp)):
         time = max(nanoseconds_of(deliver_at), 0)
@@ -38,13 +38,13 @@ def delayed(deliver_at: DeliverAt, headers: Mapping[str, bytes] | None = None) -
 
 
 def milliseconds_of(seconds: float) -> int:
-    """Return whole milliseconds. A positive time never becomes 0, which the protocol reads as none."""
+    """Convert seconds to milliseconds. A positive value never rounds to 0, which means unset."""
     return max(round(seconds * 1000), seconds > 0)
 
 
 def checked_delay(name: str, delay: float | timedelta) -> int:
-    """Return the milliseconds of an argument. Raises ValueError if it is negative or too long."""
+    """Convert a delay argument to milliseconds. Raises ValueError if it is negative or too long."""
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
-    if not 0 <= seconds <= _LONGEST.total_seconds():
-        raise ValueError(f"{name} must lie between 0 seconds and {_LONGEST.days} days, not {delay!r}")
+    if not 0 <= seconds <= _MAX_DELAY.total_seconds():
+        raise ValueError(f"{name} must lie between 0 seconds and {_MAX_DELAY.days} days, not {delay!r}")
     return milliseconds_of(seconds)

@@ -1,12 +1,13 @@
-"""What a worker holds in one partition, and what it still has to tell the leader. No tasks, no sockets.
+"""The state of the jobs that a worker holds in one partition. This module does no I/O.
 
-A job is in the reserve when it arrives, then it is started, then it has a result, and then that is confirmed.
-The requests of a call are made from this state. So after a fault, a new call tells all that is unconfirmed.
+A job enters the reserve of prefetched jobs, is started, gets a result, and finally the leader confirms that
+result. Requests are built from this state, so after a failure a new call resends everything unconfirmed.
 
 Invariants:
-- The reserve is used only before `valid_until`. Later the leader may have given its jobs to others. That also
-  holds for giving it back: the leader may have sent the same jobs to this worker again.
-- `started` has each job from its start until its result is confirmed, it is given back, or it is lost.
+- The reserve is used only before `valid_until`, after which the leader may have given its jobs to other
+  workers. It is not released after that time either, since the leader may have redelivered the same
+  jobs to this worker.
+- `started` contains each job from its start until its result is confirmed, or it is released or lost.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from itertools import repeat
 from liftbridge.client._util.wakeups import Wakeup
 from liftbridge.proto import queue_pb2
 
-MOST_HELD = 10_000  # the limit of the protocol for the credit
-_FAILURES = 200  # in one request, which then has 200 KB at most
-_REASON_BYTES = 1000
+_MAX_CREDIT = 10_000  # the protocol's limit for the credit
+_MAX_FAILURES_PER_REQUEST = 200  # keeps a request below about 200 KB
+_MAX_REASON_BYTES = 1000
 
 
-class Result(enum.Enum):
-    """What the worker says about a started job."""
+class JobResult(enum.Enum):
+    """The result that a worker reports for a started job."""
 
     DONE = "done"
     RETRY = "retry"
@@ -33,54 +34,54 @@ class Result(enum.Enum):
     RELEASE = "release"
 
 
-DONE = Result.DONE  # looking up a member takes as long as the rest of `finish`
+DONE = JobResult.DONE  # an enum attribute lookup would double the cost of `finish`
 
 
-class Delivery:
+class JobDelivery:
     """One delivery of a job to this worker."""
 
     __slots__ = ("began", "failure", "holdings", "lost", "message", "number", "offset", "result", "suspect")
     began: float
     failure: queue_pb2.Failure
 
-    def __init__(self, holdings: Holdings, message: queue_pb2.Job, number: int) -> None:
+    def __init__(self, holdings: PartitionHoldings, message: queue_pb2.Job, number: int) -> None:
         self.holdings = holdings
         self.message = message
         self.offset = message.offset
         self.number = number or 1
         self.suspect = number > 0
-        """Whether the job may have ended another worker."""
-        self.result: Result | None = None
+        """Whether the job is a redelivery, and so may have crashed another worker."""
+        self.result: JobResult | None = None
         self.lost = False
 
     @property
     def settled(self) -> bool:
-        """Whether the leader has nothing more to say about this started job."""
+        """Whether this started job has been confirmed, released or lost."""
         return self.holdings.started.get(self.offset) is not self
 
     def __str__(self) -> str:
         return f"job {self.offset} of {self.holdings}"
 
 
-class Holdings:
-    """The jobs of one partition. Times are those of `time.monotonic`.
+class PartitionHoldings:
+    """The jobs that a worker holds in one partition. Times come from `time.monotonic`.
 
     Attributes:
-        running: how many started jobs have no result.
-        offer: how many more jobs the leader may send.
-        active_at: when it was last asked for jobs that it did not owe, or sent some.
-        heard_at: when the newest request was sent that the leader has read.
-        reserve_seconds: how long after that the leader leaves the reserve alone.
-        due: wakes the sender when `dirty` is set.
-        awaiting: how many tasks wait for a confirmation.
-        settling: wakes those who wait for a confirmation.
+        running: The number of started jobs without a result.
+        offer: The unused credit: how many more jobs the leader may send.
+        active_at: When the leader last sent jobs, or got credit after having none.
+        heard_at: The send time of the newest request that the leader has acknowledged.
+        reserve_seconds: How long after `heard_at` the leader keeps the prefetched jobs for this worker.
+        due: Wakes the sending task when `dirty` is set.
+        awaiting: The number of tasks that are waiting for a confirmation.
+        settling: Wakes the tasks that are waiting for a confirmation.
     """
 
     def __init__(self, stream: str, partition: int) -> None:
         self.stream = stream
         self.partition = partition
-        self.reserve: deque[Delivery] = deque()
-        self.started: dict[int, Delivery] = {}
+        self.reserve: deque[JobDelivery] = deque()
+        self.started: dict[int, JobDelivery] = {}
         self.running = 0
         self.offer = 0
         self.active_at = self.heard_at = self.valid_until = -math.inf
@@ -90,89 +91,91 @@ class Holdings:
         self.due = Wakeup()
         self.awaiting = 0
         self.settling = Wakeup()
-        self._begun: list[Delivery] = []
-        self._done: list[Delivery] = []
-        self._failed: list[Delivery] = []
-        self._released: list[Delivery] = []
+        self._begun: list[JobDelivery] = []
+        self._done: list[JobDelivery] = []
+        self._failed: list[JobDelivery] = []
+        self._released: list[JobDelivery] = []
         self._extend = False
-        self._withdrawn = 0  # the request that ends an offer, until the leader has read it
+        self._withdrawn = 0  # sequence number of an unacknowledged request that withdraws credit
         self._sent_at: deque[tuple[int, float]] = deque()
-        self._unconfirmed: deque[tuple[int, list[Delivery]]] = deque()
+        self._unconfirmed: deque[tuple[int, list[JobDelivery]]] = deque()
 
     def __str__(self) -> str:
         return f"partition {self.partition} of stream {self.stream!r}"
 
-    # What the worker does.
+    # Actions of the worker.
 
-    def start(self, now: float) -> Delivery:
+    def start(self, now: float) -> JobDelivery:
         """Start the first job of the reserve."""
         job = self.reserve.popleft()
         job.began = now
-        self.started[job.offset] = job  # an earlier delivery has failed, and the leader knows that
+        self.started[job.offset] = job  # may replace an earlier delivery that the leader knows has failed
         self.running += 1
         self._begun.append(job)
         if not self.dirty:
-            self.tell()
+            self.mark_dirty()
         return job
 
-    def finish(self, job: Delivery, result: Result, reason: str = "", after_ms: int | None = None) -> None:
-        """Note the result of a started job. Does nothing if it has one, or is lost."""
+    def finish(
+        self, job: JobDelivery, result: JobResult, reason: str = "", after_ms: int | None = None
+    ) -> None:
+        """Record the result of a started job, unless it already has one or is lost."""
         if job.result is not None or job.lost:
             return
         job.result = result
         self.running -= 1
         if result is DONE:
             self._done.append(job)
-        elif result is Result.RELEASE:
+        elif result is JobResult.RELEASE:
             self._released.append(job)
         else:
-            text = reason[:_REASON_BYTES].encode(errors="backslashreplace")[:_REASON_BYTES]
+            text = reason[:_MAX_REASON_BYTES].encode(errors="backslashreplace")[:_MAX_REASON_BYTES]
             job.failure = queue_pb2.Failure(
                 offset=job.offset, reason=text.decode(errors="ignore"), after_ms=after_ms
             )
             self._failed.append(job)
         if not self.dirty:
-            self.tell()
+            self.mark_dirty()
 
     def ask(self, count: int, now: float) -> None:
-        """Let the leader send so many more jobs."""
+        """Grant the leader credit for `count` more jobs."""
         if not self.offer:
             self.active_at = now
         self.offer += count
-        self.tell()
+        self.mark_dirty()
 
     def give_back(self, count: int) -> None:
-        """Release the newest jobs of the reserve, and ask for no more."""
+        """Release the newest `count` prefetched jobs, and withdraw all unused credit."""
         self._released += [self.reserve.pop() for _ in range(count)]
         if self.offer:
             self.offer, self._withdrawn = 0, self.sequence + 1
             self._extend = True
-        self.tell()
+        self.mark_dirty()
 
     @property
     def expects_jobs(self) -> bool:
-        """Whether jobs may be on their way. They would overtake those that are released now."""
+        """Whether jobs may still be in transit. They would overtake any jobs that are released now."""
         return bool(self.offer or self._withdrawn)
 
     def extend(self) -> None:
-        """Ask the leader for an answer, which keeps the reserve valid."""
+        """Request a response from the leader, which extends the validity of the reserve."""
         self._extend = True
-        self.tell()
+        self.mark_dirty()
 
-    def tell(self) -> None:
-        """Have a request sent."""
+    def mark_dirty(self) -> None:
+        """Wake the sending task to send the next request."""
         self.dirty = True
         self.due.wake()
 
     def working(self) -> list[queue_pb2.Started]:
-        """The jobs whose lease has to last. Any thread may call this."""
+        """Return the started jobs, whose leases must be extended. This is thread-safe."""
         jobs = self.started.copy().values()
         return [queue_pb2.Started(offset=job.offset, delivery=job.number) for job in jobs]
 
-    # The call.
+    # Requests and responses.
 
     def disconnect(self) -> None:
-        """The call has ended. The next one has to tell all results again."""
+        """Reset the state after a call has ended, so that the next call resends all unconfirmed results."""
         self.reserve.clear()
         self.offer = self.sequence = self._withdrawn = 0
         self.valid_until = -math.inf
@@ -181,11 +184,11 @@ class Holdings:
         self._begun = []
         jobs = self.started.values()
         self._done = [job for job in jobs if job.result is DONE]
-        self._failed = [job for job in jobs if job.result in (Result.RETRY, Result.REJECT)]
-        self._released = [job for job in jobs if job.result is Result.RELEASE]
+        self._failed = [job for job in jobs if job.result in (JobResult.RETRY, JobResult.REJECT)]
+        self._released = [job for job in jobs if job.result is JobResult.RELEASE]
 
     def request(self, now: float) -> queue_pb2.WorkRequest:
-        """Return the next request. `dirty` stays set if there is more to tell."""
+        """Build the next request. `dirty` stays set if some changes did not fit into it."""
         self.sequence += 1
         self._sent_at.append((self.sequence, now))
         done, self._done = self._done, []
@@ -194,14 +197,17 @@ class Holdings:
             sequence=self.sequence,
             start=[job.offset for job in self._begun if job.result is not DONE and not job.lost],
             done=done_offsets,
-            credit=min(self.running + len(self.reserve) + self.offer, MOST_HELD),
+            credit=min(self.running + len(self.reserve) + self.offer, _MAX_CREDIT),
             extend=self._extend,
             unhurried=bool(done_offsets) and not (self.awaiting or self._failed),
         )
-        failed, self._failed = self._failed[:_FAILURES], self._failed[_FAILURES:]
+        failed, self._failed = (
+            self._failed[:_MAX_FAILURES_PER_REQUEST],
+            self._failed[_MAX_FAILURES_PER_REQUEST:],
+        )
         for job in failed:
             if not job.lost:
-                (request.retry if job.result is Result.RETRY else request.reject).append(job.failure)
+                (request.retry if job.result is JobResult.RETRY else request.reject).append(job.failure)
         for job in self._released:
             if not job.lost:
                 request.release.append(job.offset)
@@ -213,8 +219,8 @@ class Holdings:
         self.dirty = bool(self._failed)
         return request
 
-    def take(self, response: queue_pb2.WorkResponse, now: float) -> list[Delivery]:
-        """Handle a response. Returns the started jobs that are lost."""
+    def take(self, response: queue_pb2.WorkResponse, now: float) -> list[JobDelivery]:
+        """Apply a response, and return the started jobs that it reports as lost."""
         lost = self._lose(set(response.lost)) if response.lost else []
         if received := response.received:
             if received >= self._withdrawn:
@@ -225,7 +231,7 @@ class Holdings:
         if confirmed := response.confirmed:
             self._confirm(confirmed)
         if messages := response.jobs:
-            self.reserve.extend(map(Delivery, repeat(self), messages, response.deliveries or repeat(0)))
+            self.reserve.extend(map(JobDelivery, repeat(self), messages, response.deliveries or repeat(0)))
             self.offer = max(0, self.offer - len(messages))
             self.active_at = now
         return lost
@@ -238,12 +244,12 @@ class Holdings:
                     del started[job.offset]
         self.settling.wake()
 
-    def _lose(self, offsets: set[int]) -> list[Delivery]:
+    def _lose(self, offsets: set[int]) -> list[JobDelivery]:
         self.reserve = deque(job for job in self.reserve if job.offset not in offsets)
         lost = [self.started.pop(offset) for offset in offsets if offset in self.started]
         for job in (*lost, *(job for job in self._released if job.offset in offsets)):
             job.lost = True
         self.running -= sum(job.result is None for job in lost)
-        self.tell()  # the credit has changed
+        self.mark_dirty()  # the credit has changed
         self.settling.wake()
         return lost

@@ -1,10 +1,10 @@
-"""Raises an exception in a synchronous handler that has run out of time.
+"""Interruption of a synchronous handler that has exceeded its time limit.
 
-The main thread gets a signal, which also ends most blocking system calls. Another thread, and any on Windows,
-gets an asynchronous exception, which Python raises only when the current call of C code returns. A greenlet
-of gevent is killed.
+The main thread gets a signal, which also interrupts most blocking system calls. Other threads, and all
+threads on Windows, get an asynchronous exception, which Python raises only when the current C call returns. A
+gevent greenlet is killed.
 
-Invariant: the exception is raised only within `Interrupter.call`.
+Invariant: the exception is raised only within `HandlerInterrupter.call`.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-# Unlike SIGALRM, it is rarely used by programs and their libraries. Windows has neither.
+# Unlike SIGALRM, SIGVTALRM is rarely used by programs and their libraries. Windows has neither.
 _SIGNAL: int = getattr(signal, "SIGVTALRM", 0)
 
 
 class HandlerInterrupted(BaseException):
-    """The timeout of the job or the grace period of the worker is over. `except Exception` lets it pass."""
+    """The job's timeout or the worker's grace period has expired. `except Exception` does not catch this."""
 
 
-class Interrupter:
-    """Lets other threads interrupt the calls of the thread that has entered it."""
+class HandlerInterrupter:
+    """A context manager that lets other threads interrupt handler calls in the thread that entered it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -56,7 +56,7 @@ class Interrupter:
             signal.signal(_SIGNAL, signal.SIG_DFL)
 
     def call(self, function: Callable[[T], object], argument: T) -> tuple[object, BaseException | None]:
-        """Return what a function has returned, and what it has raised."""
+        """Call `function` interruptibly, and return its result and its exception, if any."""
         try:
             try:
                 self._calling = True

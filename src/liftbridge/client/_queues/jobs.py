@@ -1,4 +1,4 @@
-"""A job as the program sees it: a message, and the three things that can become of it.
+"""The `Job` that an application receives: a message with the methods `done`, `retry` and `reject`.
 
 A worker can take a hundred thousand jobs per second, so a job decodes its fields only when they are read.
 """
@@ -6,66 +6,71 @@ A worker can take a hundred thousand jobs per second, so a job decodes its field
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 from liftbridge.client._queues.delays import checked_delay
-from liftbridge.client._queues.holdings import Delivery, Result
-
-if TYPE_CHECKING:
-    from liftbridge.client._queues.intake import Intake
+from liftbridge.client._queues.holdings import JobDelivery, JobResult
+from liftbridge.client._queues.intake import JobIntake
 
 
 class JobFields:
-    """What the jobs of both clients tell. The fields are those of a `Message`."""
+    """The properties shared by the async and the synchronous `Job`."""
 
     __slots__ = ("_delivery",)
-    _delivery: Delivery
+    _delivery: JobDelivery
 
     @property
     def value(self) -> bytes:
+        """The message value."""
         return self._delivery.message.value
 
     @property
     def key(self) -> bytes:
+        """The message key, or empty if there is none."""
         return self._delivery.message.key
 
     @property
     def headers(self) -> dict[str, bytes]:
+        """The message headers."""
         return dict(self._delivery.message.headers)
 
     @property
     def stream(self) -> str:
+        """The name of the stream."""
         return self._delivery.holdings.stream
 
     @property
     def partition(self) -> int:
+        """The partition of the message."""
         return self._delivery.holdings.partition
 
     @property
     def offset(self) -> int:
-        """With stream and partition it identifies the job, in all its deliveries."""
+        """The message offset. With the stream and partition, it identifies the job across deliveries."""
         return self._delivery.offset
 
     @property
     def timestamp(self) -> int:
+        """When the partition leader received the message, in nanoseconds since the epoch."""
         return self._delivery.message.timestamp
 
     @property
     def subject(self) -> str:
+        """The NATS subject on which the message arrived."""
         return self._delivery.message.subject
 
     @property
     def reply_subject(self) -> str:
+        """The NATS reply subject, or empty if there is none."""
         return self._delivery.message.replySubject
 
     @property
     def delivery(self) -> int:
-        """Which delivery of the job this is, from 1 on."""
+        """The number of this delivery attempt, starting at 1."""
         return self._delivery.number
 
     @property
     def lost(self) -> bool:
-        """Whether the job was taken from this worker, because its lease has ended or the queue was purged."""
+        """Whether the worker has lost the job, because its lease expired or the queue was purged."""
         return self._delivery.lost
 
     def __repr__(self) -> str:
@@ -73,38 +78,37 @@ class JobFields:
 
 
 class Job(JobFields):
-    """A message that this worker has to handle. It has one result: `done`, `retry` or `reject`.
+    """A message that this worker must handle and finish with one of `done`, `retry` and `reject`.
 
-    These return when the server has stored the result, however long it is away. Cancelling the wait does not
-    take the result back. They raise `JobLostError` if the worker does not hold the job any more, and
-    ValueError if the job has another result already.
+    These methods return once the server has stored the result, however long it is unavailable. Cancelling the
+    wait does not withdraw the result. They raise `JobLostError` if the worker no longer holds the job, and
+    ValueError if the job already has a different result.
     """
 
     __slots__ = ("_intake",)
 
-    def __init__(self, intake: Intake, delivery: Delivery) -> None:
-        """Made in the task or thread that gets the job, because its span is current there from now on."""
+    def __init__(self, intake: JobIntake, delivery: JobDelivery) -> None:
         self._intake = intake
         self._delivery = delivery
-        if intake.spans is not None:
+        if intake.spans is not None:  # the span becomes current in the task or thread that creates the job
             intake.spans.begin(delivery, self)
 
     async def done(self) -> None:
-        """Confirm the job. When this returns, no worker of the group gets it again."""
-        await self._intake.settle(self._delivery, Result.DONE)
+        """Acknowledge the job. Once this returns, no worker of the group receives it again."""
+        await self._intake.settle(self._delivery, JobResult.DONE)
 
     async def retry(self, reason: str = "", *, after: float | timedelta | None = None) -> None:
-        """Let the job come again later. After `max_deliver` deliveries it becomes a dead letter.
+        """Fail the job, so that it is redelivered later. After `max_deliver` deliveries it is a dead letter.
 
         Args:
-            reason: for the dead letter.
-            after: seconds until it comes again. Without it, the delay doubles with each failure.
+            reason: The failure reason to record in the dead letter.
+            after: Seconds until the redelivery. By default, the delay doubles with each failure.
         """
         if not isinstance(reason, str):
             raise TypeError(f"the reason is a text, not {reason!r}: for a delay, write retry(after=...)")
         delay = None if after is None else checked_delay("after", after)
-        await self._intake.settle(self._delivery, Result.RETRY, reason, delay)
+        await self._intake.settle(self._delivery, JobResult.RETRY, reason, delay)
 
     async def reject(self, reason: str = "") -> None:
-        """Make a dead letter of the job at once, because it can never succeed."""
-        await self._intake.settle(self._delivery, Result.REJECT, str(reason))
+        """Turn the job into a dead letter immediately, because it can never succeed."""
+        await self._intake.settle(self._delivery, JobResult.REJECT, str(reason))

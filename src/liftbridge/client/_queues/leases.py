@@ -1,14 +1,14 @@
-"""Extends the leases of a worker while its calls cannot.
+"""A watchdog thread that extends a worker's leases while its calls cannot.
 
-A handler that calls `time.sleep` or a synchronous library stops the event loop, and with it the calls. Its
-job would go to a second worker. So a thread looks at when each leader has last heard of the worker. If that
-is too long ago and jobs are started, it tells the leader over a connection of its own. This also covers a
-call whose connection is dead without a sign. While the calls work, the thread only sleeps.
+A handler that calls `time.sleep` or a synchronous library blocks the event loop and its calls, so its job
+would be redelivered to another worker. The thread therefore checks when each leader last heard from the
+worker. If that was too long ago and jobs are running, it extends the lease over its own connection. This also
+covers connections that died silently. While the calls work, the thread only sleeps.
 
-Nothing can cancel a handler that blocks the event loop. When a job is past its timeout, the thread therefore
-lets the lease expire, and the leader fails the jobs of this worker.
+A handler that blocks the event loop cannot be cancelled. Once a job exceeds its timeout, the thread therefore
+lets the lease expire, and the leader fails this worker's jobs.
 
-Invariant: the thread changes no holdings. The calls learn which jobs are lost.
+Invariant: the thread never modifies the holdings. Lost jobs are reported on the calls.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from liftbridge.proto import queue_pb2
 
 logger = logging.getLogger("liftbridge.client")
 
-_SILENT = 0.4  # of the time for which a leader keeps the reserve: then the thread takes over
-_PAUSE = 0.25  # of that time, between two extensions
-_TIMEOUT = 1.5  # seconds for an extension at first; a frozen server must not take the time of its successor
-_LONGEST_TIMEOUT = 6.0
+_TAKEOVER_FRACTION = 0.4  # fraction of `reserve_seconds` after which the thread takes over
+_EXTEND_FRACTION = 0.25  # fraction of `reserve_seconds` between two extensions
+_FIRST_EXTEND_TIMEOUT = 1.5  # short, so that a frozen leader leaves time to try its successor
+_MAX_EXTEND_TIMEOUT = 6.0
 
 
-def look_interval(opening: queue_pb2.Open) -> float:
-    """Seconds between two looks at the calls. A hundred idle workers must not keep a processor busy."""
+def poll_interval(opening: queue_pb2.Open) -> float:
+    """Return the seconds between checks of the calls, long enough to keep idle workers cheap."""
     return min(0.25, opening.lease_ms / 16_000)
 
 
-class Leases:
-    """The thread of a worker. The event loop adds to `calls` while it runs."""
+class LeaseThread:
+    """The watchdog thread of one worker. The event loop may add to `calls` while the thread runs."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Leases:
         job_timeout: Callable[[], float],
     ) -> None:
         self._job_timeout = job_timeout
-        self._interval = look_interval(opening)
+        self._interval = poll_interval(opening)
         self._router = router
         self._calls = calls
         self._stopping = threading.Event()
@@ -62,14 +62,14 @@ class Leases:
         self._stopping.set()
         await anyio.to_thread.run_sync(self._thread.join)
 
-    # In the thread.
+    # The methods below run in the watchdog thread.
 
     def _run(self) -> None:
         while not self._stopping.wait(self._interval):
             if self._neglected():
                 try:
-                    anyio.run(self._stand_in, backend="asyncio")
-                except (OSError, ValueError) as error:  # the file with the token is being replaced
+                    anyio.run(self._take_over, backend="asyncio")
+                except (OSError, ValueError) as error:  # the token file is being replaced
                     logger.info("no lease could be extended: %s", error)
 
     def _neglected(self) -> list[WorkCall]:
@@ -82,19 +82,19 @@ class Leases:
         jobs = (job for call in calls for job in call.holdings.started.copy().values())
         return any(job.result is None and job.began < latest for job in jobs)
 
-    async def _stand_in(self) -> None:
-        """Extend leases until the calls do so again, or the thread is to end."""
+    async def _take_over(self) -> None:
+        """Extend leases until the calls recover or the thread is stopped."""
         self._extending.clear()
         async with self._router.another() as router, anyio.create_task_group() as tasks:
             while not self._stopping.is_set() and (neglected := self._neglected()):
                 for call in set(neglected) - self._extending:
                     self._extending.add(call)
-                    tasks.start_soon(self._keep, router, call)
+                    tasks.start_soon(self._extend_while_neglected, router, call)
                 await anyio.sleep(self._interval)
             tasks.cancel_scope.cancel()
 
-    async def _keep(self, router: Router, call: WorkCall) -> None:
-        holdings, opening, timeout = call.holdings, call.opening, _TIMEOUT
+    async def _extend_while_neglected(self, router: Router, call: WorkCall) -> None:
+        holdings, opening, timeout = call.holdings, call.opening, _FIRST_EXTEND_TIMEOUT
         while _is_neglected(call):
             request = queue_pb2.ExtendRequest(
                 stream=opening.stream,
@@ -115,13 +115,16 @@ class Leases:
             except LiftbridgeError as error:
                 logger.info("the lease in %s could not be extended: %s", holdings, error)
                 router.forget(opening.stream)
-                timeout = min(timeout * 1.25, _LONGEST_TIMEOUT)
+                timeout = min(timeout * 1.25, _MAX_EXTEND_TIMEOUT)
                 await anyio.sleep(self._interval)
             else:
-                await anyio.sleep(holdings.reserve_seconds * _PAUSE)
+                await anyio.sleep(holdings.reserve_seconds * _EXTEND_FRACTION)
         self._extending.discard(call)
 
 
 def _is_neglected(call: WorkCall) -> bool:
     holdings = call.holdings
-    return bool(holdings.started) and monotonic() > holdings.heard_at + _SILENT * holdings.reserve_seconds
+    return (
+        bool(holdings.started)
+        and monotonic() > holdings.heard_at + _TAKEOVER_FRACTION * holdings.reserve_seconds
+    )

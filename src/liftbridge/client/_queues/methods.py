@@ -12,12 +12,12 @@ from typing import Literal
 
 from liftbridge.client._connections.routing import Router
 from liftbridge.client._queues.delays import milliseconds_of
-from liftbridge.client._queues.intake import Intake
+from liftbridge.client._queues.intake import JobIntake
 from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.runners import Handler, TaskRunner
 from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._queues.working import Supervisor
-from liftbridge.client._subscribe.partition_watch import PartitionWatch
+from liftbridge.client._queues.supervisor import HandlerSupervisor
+from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client.options import Options
 from liftbridge.proto import queue_pb2
 
@@ -35,12 +35,12 @@ _BOUNDS: dict[str, tuple[float, float]] = {
 
 
 class Queue:
-    """The jobs that this worker gets; made by `Client.queue`. Any number of tasks may iterate it.
+    """An iterator over this worker's jobs, created by `Client.queue`. Many tasks may iterate it.
 
-    A job is started when the iteration returns it. It belongs to this worker until it has a result.
+    A job starts when the iteration returns it, and belongs to this worker until it has a result.
     """
 
-    def __init__(self, intake: Intake) -> None:
+    def __init__(self, intake: JobIntake) -> None:
         self._intake = intake
 
     def __aiter__(self) -> Queue:
@@ -55,16 +55,16 @@ class Queue:
         return Job(self._intake, delivery)
 
     def stop(self) -> None:
-        """End the iteration. Started jobs can still be finished inside the block, or are given back."""
+        """End the iteration. Started jobs can still be finished inside the block; the rest are released."""
         self._intake.stop()
 
 
 class QueueMethods:
-    """The part of `Client` for workers."""
+    """The work queue methods of `Client`."""
 
     _router: Router
     _options: Options
-    partition_watch: PartitionWatch
+    partition_watch: PartitionWatcher
 
     async def work(
         self,
@@ -82,22 +82,22 @@ class QueueMethods:
         reserve: int = 1000,
         start: Literal["earliest", "new"] = "earliest",
     ) -> None:
-        """Call a handler for each job that this worker gets from a stream, until the worker has to end.
+        """Run a worker that calls a handler for each job, until it is stopped.
 
-        Returning confirms the job. Any exception is logged and counts as a failure, and the job comes again
-        later. The handler may also call `job.retry` or `job.reject`.
+        When the handler returns, the job is acknowledged. An exception is logged and fails the job, which is
+        then redelivered later. The handler may also call `job.retry` or `job.reject`.
 
-        This returns on SIGTERM, unless the program handles that signal itself. Then, and when it is
-        interrupted, no further job starts, and those that run get `grace` to finish.
+        This method returns on SIGTERM, unless the program handles that signal itself. On SIGTERM or
+        cancellation, no further job starts, and running jobs get `grace` seconds to finish. A cancelled
+        handler has three seconds to clean up.
+
+        The arguments that are not listed below, and the errors, are those of `queue`.
 
         Args:
-            concurrency: how many jobs run at a time.
-            grace: in seconds. Then the handlers are cancelled, and their jobs go back to the queue.
-            timeout: seconds after which a handler is cancelled and its job fails. None is no limit.
-
-        A cancelled handler has three seconds to clean up.
-
-        The other arguments and the errors are those of `queue`.
+            handler: The function to call with each `Job`.
+            concurrency: The number of jobs that run at the same time.
+            grace: Seconds after which a shutdown cancels the handlers and returns their jobs to the queue.
+            timeout: Seconds after which a handler is cancelled and its job fails. Defaults to no limit.
         """
         check_handler(handler, concurrency, grace, timeout)
         block = self.queue(
@@ -114,7 +114,9 @@ class QueueMethods:
             async with block as jobs:
                 intake = jobs._intake
                 intake.timeout = timeout or math.inf
-                supervisor = Supervisor(intake, lambda: TaskRunner(intake, handler), concurrency, grace)
+                supervisor = HandlerSupervisor(
+                    intake, lambda: TaskRunner(intake, handler), concurrency, grace
+                )
                 await supervisor.run(self._router.tasks)
         if supervisor.failure is not None:
             raise supervisor.failure
@@ -132,27 +134,31 @@ class QueueMethods:
         reserve: int = 1000,
         start: Literal["earliest", "new"] = "earliest",
     ) -> AsyncIterator[Queue]:
-        """Take jobs in a loop of your own: `async with client.queue("s", group="g") as jobs: async for ...`.
+        """Take jobs in your own loop: `async with client.queue("s", group="g") as jobs`.
 
-        Give each job a result, such as `job.done()`. Jobs that have none when the block is left count as
-        failed, except after `stop`, Ctrl-C or a cancellation. The worker waits while no server answers.
+        Give each job a result, such as `job.done()`. Jobs without one fail when the block exits, except after
+        `stop`, Ctrl-C or a cancellation. The worker keeps waiting while no server is reachable.
+
+        `max_deliver`, `retry_delay` and `max_retry_delay` are settings of the queue, shared by all its
+        workers. None leaves them unchanged.
 
         Args:
-            group: its workers share the jobs. Each group gets all messages of the stream.
-            max_deliver: after so many deliveries a job goes to the stream `<stream>.dead`; 5 at first.
-            retry_delay: seconds until a job comes again after its first failure; 1 at first. It doubles with
-                each further one, up to `max_retry_delay`, 300 at first. These three belong to the queue: None
-                leaves them as they are.
-            lease: seconds after which others get the jobs of a worker that has died. It is extended while
-                the worker lives, so it does not limit the time of a job.
-            reserve: how many jobs the worker takes ahead at most. It takes fewer of slow jobs, or none.
-            start: whether a new queue has the messages that are stored already.
+            group: The workers of a group share the jobs. Every group receives all messages of the stream.
+            max_deliver: The number of deliveries after which a job moves to the stream `<stream>.dead`. A new
+                queue has 5.
+            retry_delay: Seconds until a job is redelivered after its first failure. The delay doubles with
+                each further failure. A new queue has 1.
+            max_retry_delay: The upper limit of that delay. A new queue has 300.
+            lease: Seconds until the jobs of a dead worker are redelivered. A live worker keeps extending its
+                lease, so this does not limit the duration of a job.
+            reserve: The maximum number of prefetched jobs. With slow jobs, fewer or none are prefetched.
+            start: Whether a new queue includes the stored messages ("earliest") or only later ones ("new").
 
         Raises:
-            NotFoundError: there is no such stream, or the stream or the queue was deleted.
-            UnsupportedError: the server has no queues.
-            RpcError: FAILED_PRECONDITION, cursors are off or a server of the cluster is too old.
-            ValueError: a number is outside of its limits.
+            NotFoundError: The stream does not exist, or the stream or the queue was deleted.
+            UnsupportedError: The server does not support work queues.
+            RpcError: With FAILED_PRECONDITION, if cursors are disabled or a server is too old.
+            ValueError: A number is out of range.
         """
         check_numbers(max_deliver=max_deliver, retry_delay=retry_delay, max_retry_delay=max_retry_delay)
         check_numbers(lease=lease, reserve=reserve)
@@ -168,13 +174,13 @@ class QueueMethods:
             max_retry_delay_ms=milliseconds_of(max_retry_delay or 0),
             new_only=start == "new",
         )
-        intake = Intake(self._router, self._options, self.partition_watch, opening, reserve)
+        intake = JobIntake(self._router, self._options, self.partition_watch, opening, reserve)
         async with intake.opened():
             yield Queue(intake)
 
 
 def check_handler(handler: object, concurrency: int, grace: float, timeout: float | None) -> None:
-    """Check the arguments that only `work` has. Raises TypeError and ValueError."""
+    """Validate the arguments that only `work` takes. Raises TypeError and ValueError."""
     if not callable(handler):
         raise TypeError(f"the handler is a function that takes a job, not {handler!r}: pass it uncalled")
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):

@@ -1,7 +1,7 @@
-"""Tells a failure of a job from an orderly shutdown of its worker, and describes failures.
+"""Classification of a handler's exception as a job failure or a graceful shutdown.
 
-Invariant: whatever is not known to be an orderly shutdown is a failure. A job whose failure is not counted
-would be delivered forever.
+Invariant: anything that is not known to be a graceful shutdown is a failure. A job whose failures are not
+counted would be redelivered forever.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 
-from liftbridge.client._queues.holdings import Delivery
+from liftbridge.client._queues.holdings import JobDelivery
 from liftbridge.client._util.background import cancels_current_task
 from liftbridge.client.errors import JobLostError
 
@@ -19,24 +19,24 @@ if sys.version_info < (3, 11):
 logger = logging.getLogger("liftbridge.client")
 
 CLEANUP_SECONDS = 3.0
-"""How long an interrupted handler may clean up. With the default grace period, that is within the 30 seconds
-after which Kubernetes kills a process."""
+"""How long an interrupted handler may clean up. Together with the default grace period, this stays within the
+30 seconds after which Kubernetes kills a process."""
 
 
 def leaves_of(error: BaseException) -> list[BaseException]:
-    """The exceptions in a group and in its nested groups, or the exception itself."""
+    """Flatten nested exception groups into a list of exceptions."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for each in error.exceptions for leaf in leaves_of(each)]
     return [error]
 
 
 def is_shutdown(error: BaseException) -> bool:
-    """Whether an exception is Ctrl-C or a cancellation. Call it in the task or thread that has caught it."""
+    """Return whether an exception is Ctrl-C or a cancellation. Call this in the task that caught it."""
     return all(isinstance(each, KeyboardInterrupt) or cancels_current_task(each) for each in leaves_of(error))
 
 
 def reason_of(error: BaseException) -> str:
-    """The reason that the queue stores for a failure."""
+    """Format an exception as the failure reason that the queue stores."""
     return "; ".join(f"{type(each).__name__}: {_text_of(each)}" for each in leaves_of(error))
 
 
@@ -51,6 +51,6 @@ def timeout_error(timeout: float) -> TimeoutError:
     return TimeoutError(f"the job took longer than {timeout:g} s (timeout)")
 
 
-def log_failure(job: Delivery, error: BaseException) -> None:
-    if not (job.lost and isinstance(error, JobLostError)):  # the intake has logged that
+def log_failure(job: JobDelivery, error: BaseException) -> None:
+    if not (job.lost and isinstance(error, JobLostError)):  # lost jobs are already logged
         logger.error("%s has failed in delivery %d", job, job.number, exc_info=error)

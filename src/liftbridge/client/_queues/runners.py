@@ -1,8 +1,8 @@
-"""The tasks and threads that call the handler of `work`, one job after another. `working.py` supervises them.
+"""Runners: the tasks and threads that call the handler of `work` for one job after another.
 
-A worker can take a hundred thousand jobs per second, so there is no task, thread or timer for each job.
+A worker can take a hundred thousand jobs per second, so there is no task, thread or timer per job.
 
-Invariant: no exception of a handler leaves its runner. Only `sys.exit` and Ctrl-C end the worker.
+Invariant: a handler's exceptions never escape its runner. Only `sys.exit` and Ctrl-C stop the worker.
 """
 
 from __future__ import annotations
@@ -17,32 +17,32 @@ from types import CoroutineType
 import anyio
 import sniffio
 
-from liftbridge.client._queues.holdings import Delivery
-from liftbridge.client._queues.intake import Intake
-from liftbridge.client._queues.interruption import Interrupter
+from liftbridge.client._queues.holdings import JobDelivery
+from liftbridge.client._queues.intake import JobIntake
+from liftbridge.client._queues.interruption import HandlerInterrupter
 from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.outcomes import leaves_of, log_failure
 from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._sync.loop import EventLoop
-from liftbridge.client._util.background import DetachedTask, for_signals
+from liftbridge.client._sync.loop import BackgroundLoop
+from liftbridge.client._util.background import DetachedTask, threadsafe_callback
 
 Handler = Callable[[Job], Awaitable[object]]
-"""Does a job. Returning confirms it, and after an exception it comes again."""
+"""A function that processes a job. Returning acknowledges the job, and an exception fails it."""
 
 NEEDS_ASYNC = "the handler is `async`, and this client cannot run it: use liftbridge.client.connect"
 
 
-class Runner(ABC):
-    """What the supervisor sees of a task or thread. It is created and used in the event loop.
+class HandlerRunner(ABC):
+    """The supervisor's handle on a task or thread that calls the handler. It is used from the event loop.
 
     Attributes:
-        job: the one whose handler is running.
-        interruption: the exception with which an interrupted handler has ended.
-        failure: why the whole worker has to end.
+        job: The job whose handler is running.
+        interruption: The exception with which an interrupted handler ended.
+        failure: An error that must stop the whole worker.
     """
 
-    def __init__(self, intake: Intake) -> None:
-        self.job: Delivery | None = None
+    def __init__(self, intake: JobIntake) -> None:
+        self.job: JobDelivery | None = None
         self.ended = anyio.Event()
         self.interruption: BaseException | None = None
         self.failure: BaseException | None = None
@@ -53,8 +53,11 @@ class Runner(ABC):
     def interrupt(self) -> None:
         """Raise an exception in the handler. The runner then ends without giving its job a result."""
 
-    def _settle(self, job: Delivery, error: BaseException | None, *, gets_ctrl_c: bool) -> bool:
-        """Give a job the result of its handler. Returns whether the runner may take another one."""
+    def _settle(self, job: JobDelivery, error: BaseException | None, *, gets_ctrl_c: bool) -> bool:
+        """Record the handler's outcome as the job's result.
+
+        Return whether this runner may take another job.
+        """
         self.job = None
         leaves = [] if error is None else leaves_of(error)
         if any(isinstance(each, (SystemExit, KeyboardInterrupt)) for each in leaves):
@@ -67,14 +70,14 @@ class Runner(ABC):
                 return False
             log_failure(job, error)
         self._intake.finish(job, error)
-        # A task that was cancelled by someone else stays marked as such, so a new one replaces it.
+        # A task that was cancelled from outside stays marked as cancelled, so it must be replaced.
         return error is None or isinstance(error, Exception)
 
 
-class TaskRunner(Runner):
+class TaskRunner(HandlerRunner):
     """A task that calls an async handler."""
 
-    def __init__(self, intake: Intake, handler: Handler) -> None:
+    def __init__(self, intake: JobIntake, handler: Handler) -> None:
         super().__init__(intake)
         self._handler = handler
         self._task = DetachedTask(self._run, self.ended.set)
@@ -97,31 +100,34 @@ class TaskRunner(Runner):
                         await running
                 except BaseException as error:
                     failure = error
-                if failure is None and not self._interrupted:  # the usual case, without further calls
+                if failure is None and not self._interrupted:  # fast path for a successful job
                     self.job = None
                     intake.finish(job, None)
                 elif not self._settle(job, failure, gets_ctrl_c=gets_ctrl_c):
                     return
-        except Exception as error:  # raised again by `work`
+        except Exception as error:  # re-raised by `work`
             self.failure = error
 
 
-class ThreadRunner(Runner):
-    """Calls a synchronous handler in the thread that calls `run`."""
+class ThreadRunner(HandlerRunner):
+    """A runner that calls a synchronous handler in the thread that calls `run`."""
 
-    def __init__(self, loop: EventLoop, intake: Intake, handler: Callable[[Delivery], object]) -> None:
+    def __init__(
+        self, loop: BackgroundLoop, intake: JobIntake, handler: Callable[[JobDelivery], object]
+    ) -> None:
         super().__init__(intake)
         self._loop = loop
         self._handler = handler
-        self._interrupter = Interrupter()
-        self._report_end = for_signals(self.ended.set)  # unlike `loop.call`, also while the client closes
+        self._interrupter = HandlerInterrupter()
+        # Unlike `loop.call`, this works while the client closes.
+        self._report_end = threadsafe_callback(self.ended.set)
 
     def interrupt(self) -> None:
         self._interrupted = True
         self._interrupter.interrupt()
 
     def run(self) -> None:
-        """Take jobs until the runner has to end."""
+        """Process jobs until the worker stops or this runner is interrupted."""
         gets_ctrl_c = _in_main_thread()
         try:
             with self._interrupter:
@@ -130,22 +136,23 @@ class ThreadRunner(Runner):
                     returned, failure = self._interrupter.call(self._handler, job)
                     if inspect.iscoroutine(returned):
                         returned.close()
-                        self.failure = TypeError(NEEDS_ASYNC)  # confirming the job would lose it
+                        # The coroutine never ran, so do not ack the job.
+                        self.failure = TypeError(NEEDS_ASYNC)
                         return
                     job = self._loop.run(self._settle_and_take, job, failure, gets_ctrl_c)
-        except Exception as error:  # raised again by `work`
+        except Exception as error:  # re-raised by `work`
             self.failure = error
         finally:
             with suppress(RuntimeError):  # the event loop is closed
                 self._report_end()
 
     async def _settle_and_take(
-        self, job: Delivery, failure: BaseException | None, gets_ctrl_c: bool
-    ) -> Delivery | None:
-        """One visit to the event loop for each job."""
+        self, job: JobDelivery, failure: BaseException | None, gets_ctrl_c: bool
+    ) -> JobDelivery | None:
+        """Finish a job and take the next one, in a single round trip to the event loop."""
         return await self._take() if self._settle(job, failure, gets_ctrl_c=gets_ctrl_c) else None
 
-    async def _take(self) -> Delivery | None:
+    async def _take(self) -> JobDelivery | None:
         self.job = None if SIGTERM.received else await self._intake.take()
         return self.job
 

@@ -1,5 +1,4 @@
-"""Turns SIGTERM into an orderly shutdown of all workers of a process, unless the program handles it
-itself."""
+"""Graceful shutdown of all workers on SIGTERM, unless the program handles that signal itself."""
 
 from __future__ import annotations
 
@@ -12,11 +11,11 @@ from types import FrameType
 
 import anyio
 
-from liftbridge.client._util.background import for_signals
+from liftbridge.client._util.background import threadsafe_callback
 
 
-class Sigterm:
-    """The handler of the signal, shared by all workers."""
+class SigtermHandler:
+    """The SIGTERM handler that all workers of a process share."""
 
     def __init__(self) -> None:
         self.received = False
@@ -25,7 +24,7 @@ class Sigterm:
 
     @contextmanager
     def caught(self) -> Iterator[None]:
-        """Let SIGTERM set `received` during a block. Only the main thread can do that."""
+        """Install the handler during a block, if this is the main thread and no other handler is set."""
         if threading.current_thread() is not threading.main_thread() or (
             not self._users and signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
         ):
@@ -42,7 +41,7 @@ class Sigterm:
                 self.restore()
 
     def restore(self) -> None:
-        """Let SIGTERM end the process again."""
+        """Restore the default action of SIGTERM, which terminates the process."""
         self.received, self._users = False, 0
         if signal.getsignal(signal.SIGTERM) == self._handle:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -54,13 +53,13 @@ class Sigterm:
         """Stop all workers of this process, as the signal does."""
         self.received = True
         for wake in self._wakers.copy():
-            with suppress(RuntimeError):  # its event loop has just ended
+            with suppress(RuntimeError):  # the waiter's event loop has just closed
                 wake()
 
     async def wait(self) -> None:
         """Wait for the signal."""
         woken = anyio.Event()
-        wake = for_signals(woken.set)
+        wake = threadsafe_callback(woken.set)
         self._wakers.append(wake)
         try:
             if not self.received:
@@ -69,7 +68,7 @@ class Sigterm:
             self._wakers.remove(wake)
 
 
-SIGTERM = Sigterm()
+SIGTERM = SigtermHandler()
 if hasattr(os, "register_at_fork"):
-    # multiprocessing ends the children of a handler with SIGTERM, and waits for that.
+    # multiprocessing terminates a handler's child processes with SIGTERM and waits for them to exit.
     os.register_at_fork(after_in_child=SIGTERM.restore)

@@ -1,1 +1,1 @@
-"""Checks and lookups for creating and identifying streams."""
+"""Helpers for creating and editing streams."""

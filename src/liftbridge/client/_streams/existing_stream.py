@@ -1,8 +1,8 @@
-"""Compares a stream that exists with the one that `create_stream(..., exist_ok=True)` asked for.
+"""Comparison of an existing stream with the one that `create_stream(..., exist_ok=True)` requested.
 
 A missing subject is an error, because the stream would lack messages that the program expects. Other
-differences are a warning: operators add subjects and partitions and edit settings, and programs have to start
-after that. What this client may not ask is not compared.
+differences are only a warning, because programs must still start after an operator has added subjects or
+partitions or edited settings. Settings that this client is not permitted to read are not compared.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from liftbridge.client.values import StreamInfo
 logger = logging.getLogger("liftbridge.client")
 
 
-async def compare(
+async def check_existing_stream(
     info: StreamInfo,
     cluster: Cluster,
     *,
@@ -29,10 +29,10 @@ async def compare(
     settings: Mapping[str, Any],
     timeout: float,
 ) -> None:
-    """Compare a stream with what was asked for. `settings` are arguments of `create_stream`; None is any.
+    """Warn if a stream differs from the requested one. Settings that are None are ignored.
 
     Raises:
-        StreamExistsError: it lacks one of the subjects.
+        StreamExistsError: The stream lacks one of the subjects.
     """
     recorded = " and ".join(map(repr, info.subjects))
     if missing := [subject for subject in subjects if subject not in info.subjects]:
@@ -57,14 +57,14 @@ def _differences(info: StreamInfo, partitions: int, replication_factor: int) -> 
     if len(info.partitions) != partitions:
         yield f"it has partitions: {len(info.partitions)}, not {partitions}"
     replicas = min((len(partition.replicas) for partition in info.partitions.values()), default=0)
-    if replicas < replication_factor:  # more are what somebody has added
+    if replicas < replication_factor:  # an operator may have added replicas
         yield f"replicas: {replicas}, not {replication_factor}"
 
 
 async def _other_settings(name: str, cluster: Cluster, asked: Mapping[str, Any], timeout: float) -> list[str]:
     try:
         described = (await cluster.streams([name], timeout=timeout)).get(name)
-    except RpcError:  # an old server, or no right to ask
+    except RpcError:  # an older server, or no permission
         return []
     if described is None or described.settings is None:
         return []

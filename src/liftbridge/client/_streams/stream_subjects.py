@@ -1,9 +1,7 @@
-"""Puts the subjects of a stream into requests, so that no server leaves some out without a word.
+"""Encoding of a stream's subjects in requests, so that an older server cannot silently drop some of them.
 
-Servers that know only one subject skip the fields for the others. So a request for a stream with several has
-all of them in `moreSubjects`, and none in `subject`. Those servers refuse it.
-
-Tests: tests/system/server/test_server_subjects.py, tests/system/clustering/test_several_subjects.py.
+Servers that support only one subject ignore the field `moreSubjects`. A request with several subjects
+therefore puts all of them there and leaves `subject` empty, which makes such servers reject it.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ _ONLY_ONE = "this server knows only streams with one subject"
 
 
 def subjects_of(given: str | Sequence[str]) -> list[str]:
-    """Return the different subjects of an argument."""
+    """Convert one subject or a sequence of subjects to a list without duplicates."""
     return [given] if isinstance(given, str) else list(dict.fromkeys(given))
 
 
@@ -32,7 +30,7 @@ def put_subjects(request: api_pb2.CreateStreamRequest, subjects: Sequence[str]) 
 
 @contextmanager
 def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
-    """Raise UnsupportedError if a server has seen none of the subjects of a request."""
+    """Raise UnsupportedError if the server rejects a creation because it supports only one subject."""
     try:
         yield
     except InvalidArgumentError as error:
@@ -43,7 +41,7 @@ def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
 
 @contextmanager
 def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
-    """Raise UnsupportedError if a server has found nothing to change in an edit of subjects."""
+    """Raise UnsupportedError if the server rejects an edit as empty because it ignored the subjects."""
     try:
         yield
     except InvalidArgumentError as error:
@@ -53,7 +51,7 @@ def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
 
 
 def check_edited(request: cluster_pb2.EditStreamRequest, response: cluster_pb2.EditStreamResponse) -> None:
-    """Raise UnsupportedError if a server has changed only the settings of a request."""
+    """Raise UnsupportedError if the server applied an edit's settings but ignored its subjects."""
     if (request.add_subjects or request.remove_subjects) and not response.subjects:
         raise UnsupportedError(StatusCode.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
 
@@ -64,6 +62,6 @@ def log_warnings(
     | cluster_pb2.AddPartitionsResponse
     | cluster_pb2.BeginRestoreResponse,
 ) -> None:
-    """Log what the server has noticed about the subjects of a stream."""
+    """Log the server's warnings about the subjects of a stream."""
     for warning in response.warnings:
         logging.getLogger("liftbridge.client").warning("%s", warning)

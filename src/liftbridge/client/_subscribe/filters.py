@@ -1,8 +1,8 @@
 """The filter of a subscription: which subjects, keys and headers a message must have.
 
-Servers and tables check messages with the same rules in C (`native/shared/filter_rules.h`). The check here is
-for subscriptions to servers that have no filters. Servers validate requests with this class, so both sides
-have the same limits.
+Servers and tables match messages by the same rules in C (`native/shared/filter_rules.h`). The matching here
+is a client-side fallback for servers without filter support. Servers also validate requests with this class,
+so both sides enforce the same limits.
 
 Invariant: a `Filter` is valid and within the limits.
 """
@@ -13,16 +13,12 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from liftbridge.protocol.subjects import has_wildcards, matches
 
-if TYPE_CHECKING:
-    from liftbridge.client.values import Message
-    from liftbridge.proto import api_pb2
-
 CONFIRMED = "liftbridge-filter"
-"""The response header of a server that applies the filter of a subscription."""
+"""The response header with which a server confirms that it applies a subscription's filter."""
 
 MAX_KEYS = 10_000
 MAX_SUBJECTS = 10_000
@@ -30,27 +26,40 @@ MAX_WILDCARD_SUBJECTS = 256
 MAX_HEADERS = 64
 MAX_SUBJECT_BYTES = 2048
 
-_UNFIT = re.compile(r"[\x00-\x20\x7f]")
+_FORBIDDEN_CHARACTER = re.compile(r"[\x00-\x20\x7f]")
 _T = TypeVar("_T")
+
+
+class FilterableMessage(Protocol):
+    """The fields of a message that a filter examines."""
+
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def subject(self) -> str: ...
+    @property
+    def partition(self) -> int: ...
+    @property
+    def headers(self) -> Mapping[str, bytes]: ...
 
 
 @dataclass(frozen=True)
 class Filter:
-    """A message passes if it has one of the subjects, one of the keys, and all headers.
+    """A message filter that requires one of the subjects, one of the keys, and all of the headers.
 
-    In a stream with several partitions, a subject matches with and without the number that its partition
-    appends. An empty part allows every message. A filter without any part is false.
+    An empty set allows every message, and a filter whose sets are all empty is falsy. In a stream with
+    several partitions, a subject matches with or without the partition number suffix.
 
     Raises:
-        ValueError: a subject is invalid, or a part is above its limit.
+        ValueError: A subject is invalid, or a set exceeds its limit.
     """
 
     subjects: frozenset[str] = frozenset()
-    """They may have the wildcards of NATS."""
+    """NATS subjects, which may contain wildcards."""
     keys: frozenset[bytes] = frozenset()
-    """An empty key stands for messages without a key."""
+    """Message keys. The empty key matches messages without a key."""
     headers: frozenset[tuple[str, bytes | None]] = frozenset()
-    """Names and values; None stands for any value. A name has one value at most."""
+    """Pairs of name and value, with at most one for each name. None matches any value."""
 
     def __post_init__(self) -> None:
         _check_count("keys", len(self.keys), MAX_KEYS)
@@ -67,7 +76,7 @@ class Filter:
         keys: Iterable[bytes] | None = None,
         headers: Mapping[str, bytes | None] | None = None,
     ) -> Filter:
-        """Make a filter of the arguments of `Client.subscribe`. Raises TypeError, ValueError."""
+        """Build a filter from the arguments of `Client.subscribe`. Raises TypeError and ValueError."""
         if headers is not None and not isinstance(headers, Mapping):
             raise TypeError(f'headers maps names to values, as {{"region": b"eu"}}, not {headers!r}')
         for name, value in (headers or {}).items():
@@ -82,8 +91,8 @@ class Filter:
         )
 
     @classmethod
-    def of_request(cls, request: api_pb2.SubscribeRequest) -> Filter:
-        """Return the filter that `fill` has put into a request. Raises ValueError."""
+    def of_request(cls, request: Any) -> Filter:
+        """Extract the filter from a `SubscribeRequest`. Raises ValueError."""
         # Count first, so that a huge request is refused before it becomes Python objects.
         _check_count("keys", len(request.keys), MAX_KEYS)
         _check_count("subjects", len(request.subjects), MAX_SUBJECTS)
@@ -94,8 +103,8 @@ class Filter:
     def __bool__(self) -> bool:
         return bool(self.subjects or self.keys or self.headers)
 
-    def fill(self, request: api_pb2.SubscribeRequest) -> None:
-        """Put the filter into a request. It does not ask for position reports."""
+    def fill(self, request: Any) -> None:
+        """Add the filter to a `SubscribeRequest`. The caller sets `reportSkipped` if it wants that."""
         request.subjects.extend(self.subjects)
         request.keys.extend(self.keys)
         for name, value in self.headers:
@@ -107,16 +116,18 @@ class Filter:
     def encoded(
         self, partition: int | None = None
     ) -> tuple[list[bytes], list[bytes], list[tuple[bytes, bytes | None]]]:
-        """The subjects, keys and headers, as the C cores take them. `partition` is the one to be read, or
-        None if the stream has only one."""
+        """Return the subjects, keys and headers in the form that the native matchers take.
+
+        `partition` is the partition being read, or None if the stream has only one.
+        """
         subjects = set(self.subjects)
         if partition is not None:
             subjects |= {f"{each}.{partition}" for each in subjects if each.rpartition(".")[2] != ">"}
         headers = [(name.encode(), value) for name, value in self.headers]
         return [subject.encode() for subject in subjects], list(self.keys), headers
 
-    def passes(self, message: Message) -> bool:
-        """Whether a message passes. Servers without filters do not record `<subject>.0`."""
+    def passes(self, message: FilterableMessage) -> bool:
+        """Return whether a message matches. Servers without filter support never record `<subject>.0`."""
         if self.keys and message.key not in self.keys:
             return False
         if self.subjects and not self.has_subject(message.subject):
@@ -127,7 +138,8 @@ class Filter:
         return all(name in found and value in (None, found[name]) for name, value in self.headers)
 
     def has_subject(self, subject: str) -> bool:
-        """Whether one of the subjects matches this one as a whole."""
+        """Return whether one of the filter's subjects matches `subject`, without
+        removing a partition suffix."""
         tokens = subject.split(".")
         return subject in self.subjects or any(matches(pattern, tokens) for pattern in self._patterns)
 
@@ -147,22 +159,22 @@ def _choices(name: str, given: Iterable[_T] | None, kind: type[_T]) -> frozenset
         if not isinstance(choice, kind):
             raise TypeError(f"{name} has {choice!r}; each of them is {kind.__name__}")
     if not choices:
-        # A list that a program has computed must not turn into all messages.
+        # A computed list that happens to be empty must not select all messages.
         raise ValueError(f"{name} is empty, so no message could pass; None allows all {name}")
     return frozenset(choices)
 
 
-def _check_count(what: str, count: int, most: int) -> None:
-    if count > most:
-        raise ValueError(f"the filter has {count:,} {what}, and {most:,} are the most; use fewer")
+def _check_count(what: str, count: int, limit: int) -> None:
+    if count > limit:
+        raise ValueError(f"the filter has {count:,} {what}, and {limit:,} are the most; use fewer")
 
 
 def _check_subject(subject: str) -> None:
     tokens = subject.split(".")
     if len(subject.encode()) > MAX_SUBJECT_BYTES:
         reason = f"is longer than {MAX_SUBJECT_BYTES} bytes"
-    elif unfit := _UNFIT.search(subject):
-        reason = f"contains {unfit.group()!r}; NATS subjects have no blanks or control characters"
+    elif forbidden := _FORBIDDEN_CHARACTER.search(subject):
+        reason = f"contains {forbidden.group()!r}; NATS subjects have no blanks or control characters"
     elif "" in tokens:
         reason = "has an empty token; dots stand between two tokens only"
     elif ">" in tokens[:-1]:

@@ -1,11 +1,10 @@
-"""Finds the newest message that passes a filter: `Client.latest`.
+"""The search behind `Client.latest`, which finds the newest message that matches a filter.
 
-Each partition is read from its end with the filter; the server skips what it can. A key may be in any
-partition, because publishers choose them. The search of a partition ends at its first message that passes,
-or when it has come to older messages than the best one so far.
+Publishers choose partitions freely, so a key may be in any of them. Each partition is read backwards with the
+filter, until a message matches or the messages are older than the best match so far.
 
-The request has `newestOnly`. So the server waits for the commit of what it has stored, and finds nothing for
-a key that is deleted. Servers without filters ignore that.
+The request sets `newestOnly`, so the server waits until its stored messages are committed, and returns
+nothing for a deleted key. Servers without filter support ignore that field.
 
 Invariant: if a partition cannot be searched, the call fails. It never returns an older message instead.
 """
@@ -17,23 +16,23 @@ from dataclasses import replace
 import anyio
 
 from liftbridge.client._connections.routing import Router
-from liftbridge.client._subscribe.subscription import Subscription, Wanted
+from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import DeadlineExceededError, LiftbridgeError, StatusCode
 from liftbridge.client.options import Options
 from liftbridge.client.values import Message
 
-_PARTITIONS_AT_ONCE = 64
+_MAX_CONCURRENT_PARTITIONS = 64
 
 
-class Search:
-    """One search. `wanted` has the stream, the filter, and whether to resume partitions."""
+class LatestMessageSearch:
+    """One search for the newest matching message. `wanted` gives the stream, filter and resume flag."""
 
-    def __init__(self, router: Router, options: Options, wanted: Wanted) -> None:
+    def __init__(self, router: Router, options: Options, wanted: SubscriptionSpec) -> None:
         self._router = router
         self._options = options
         self._wanted = replace(wanted, start="latest", reverse=True, newest_only=True)
-        self._limiter = anyio.CapacityLimiter(_PARTITIONS_AT_ONCE)
+        self._limiter = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
         self._best: Message | None = None
         self._failure: LiftbridgeError | None = None
 
@@ -48,7 +47,7 @@ class Search:
             async with anyio.create_task_group() as tasks:
                 for number in numbers:
                     wanted = replace(self._wanted, partition=number)
-                    tasks.start_soon(protected(self._try), wanted, tasks.cancel_scope)
+                    tasks.start_soon(protected(self._search_or_cancel), wanted, tasks.cancel_scope)
         if self._failure is not None:
             raise self._failure
         if limit.cancelled_caught:
@@ -56,7 +55,7 @@ class Search:
             raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text)
         return self._best
 
-    async def _try(self, wanted: Wanted, others: anyio.CancelScope) -> None:
+    async def _search_or_cancel(self, wanted: SubscriptionSpec, others: anyio.CancelScope) -> None:
         try:
             async with self._limiter:
                 await self._search(wanted)
@@ -64,11 +63,11 @@ class Search:
             self._failure = self._failure or error
             others.cancel()
 
-    async def _search(self, wanted: Wanted) -> None:
+    async def _search(self, wanted: SubscriptionSpec) -> None:
         seconds = self._options.timeout
         async with Subscription(self._router, wanted, self._options) as messages:
             while True:
-                # Servers report their position, so a long search is no silence.
+                # Servers report their position while they skip, so a long search does not time out.
                 with anyio.move_on_after(seconds) as silence:
                     progress = await messages.progress()
                 if silence.cancelled_caught:

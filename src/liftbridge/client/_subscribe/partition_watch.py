@@ -1,10 +1,9 @@
-"""Notices partitions that are added to a stream while it is read.
+"""Detection of partitions that are added to a stream while it is being read.
 
-No server reports them, so the client asks for the metadata of all streams that somebody watches: one call for
-all of them, every `Options.metadata_interval`. The task for it runs only while a stream is watched.
+Servers do not announce new partitions, so the client polls the metadata of all watched streams in one call
+every `Options.metadata_interval`. The polling task runs only while a stream is watched.
 
-Here is also the subscription for those who name no partition. It reads partition 0, and warns once for each
-stream when there are more.
+`DefaultPartitionSubscription` uses this to warn a program that reads only partition 0 by default.
 """
 
 from __future__ import annotations
@@ -15,82 +14,87 @@ from collections.abc import Callable
 import anyio
 
 from liftbridge.client._connections.routing import Router
-from liftbridge.client._subscribe.subscription import OnGap, Subscription, Wanted
+from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
 from liftbridge.client.errors import ClientClosedError, RpcError
 from liftbridge.client.options import Options
 from liftbridge.client.values import StreamInfo
 
 logger = logging.getLogger("liftbridge.client")
 
-Watcher = Callable[[StreamInfo], None]
-"""Is called with the newest metadata of the stream, whether partitions were added or not."""
+MetadataCallback = Callable[[StreamInfo], None]
+"""A callback that receives a stream's metadata after every poll, even if nothing has changed."""
 
 
-class PartitionWatch:
-    """Keeps those who read a stream informed of its partitions."""
+class PartitionWatcher:
+    """A poller that passes the current metadata of streams to registered callbacks."""
 
     def __init__(self, router: Router, options: Options) -> None:
         self._router = router
         self._interval = options.metadata_interval
-        self._watchers: dict[Watcher, str] = {}
+        self._watchers: dict[MetadataCallback, str] = {}
         self._running = False
         self.warned: set[str] = set()
-        """Streams of which somebody was told that not all partitions are read."""
+        """The streams for which the warning about unread partitions was already logged."""
 
-    def begin(self, stream: str, watcher: Watcher) -> None:
-        """Call a function with the metadata of a stream from time to time, until `end`."""
+    def begin(self, stream: str, watcher: MetadataCallback) -> None:
+        """Call `watcher` with the stream's metadata after every poll, until `end` is called."""
         self._watchers[watcher] = stream
         if not self._running:
             self._router.tasks.start_soon(self._run)
             self._running = True
 
-    def end(self, watcher: Watcher) -> None:
-        """Forget a function. Does nothing if it is not known."""
+    def end(self, watcher: MetadataCallback) -> None:
+        """Unregister a callback, if it is registered."""
         self._watchers.pop(watcher, None)
 
     async def _run(self) -> None:
         try:
             while self._watchers:
                 await anyio.sleep(self._interval)
-                await self._look()
+                await self._poll()
         finally:
             self._running = False
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         names = sorted(set(self._watchers.values()))
         if not names:
             return
         try:
             found = (await self._router.metadata(names)).streams
         except (RpcError, ClientClosedError):
-            return  # whoever reads the stream notices a fault; this one is repeated anyway
+            return  # the next poll retries, and the stream's readers report lasting failures
         for watcher, name in list(self._watchers.items()):
             if name in found:
                 watcher(found[name])
 
 
-class FirstPartition(Subscription):
-    """Partition 0, for a program that names no partition."""
+class DefaultPartitionSubscription(Subscription):
+    """A subscription that defaults to partition 0, and warns once if the stream has more partitions."""
 
     def __init__(
-        self, router: Router, wanted: Wanted, options: Options, on_gap: OnGap | None, watch: PartitionWatch
+        self,
+        router: Router,
+        wanted: SubscriptionSpec,
+        options: Options,
+        on_gap: OnGap | None,
+        watch: PartitionWatcher,
     ) -> None:
         super().__init__(router, wanted, options, on_gap)
         self._watch = watch
 
-    async def __aenter__(self) -> FirstPartition:
+    async def __aenter__(self) -> DefaultPartitionSubscription:
         await super().__aenter__()
         try:
-            await self._look_for_others(self._wanted.stream)
+            await self._check_partition_count(self._wanted.stream)
         except BaseException:
             self.close()
             raise
         return self
 
-    async def _look_for_others(self, stream: str) -> None:
+    async def _check_partition_count(self, stream: str) -> None:
         if stream in self._watch.warned:
             return
-        self._warn(await self._router.stream(stream))  # usually known, as the leader was looked up
+        self._warn(await self._router.stream(stream))  # usually cached by the leader lookup
         if stream not in self._watch.warned and self._wanted.stop is None and not self._wanted.reverse:
             self._watch.begin(stream, self._warn)
 
@@ -106,7 +110,7 @@ class FirstPartition(Subscription):
             self._watch.warned.add(info.name)
             logger.warning(
                 "subscribe(%r) reads partition 0 of %d, and no message of the others. "
-                "subscribe(%r, all_partitions=True) reads all of them; partition=0 says that one is meant",
+                "subscribe(%r, all_partitions=True) reads all of them; partition=0 silences this warning",
                 info.name,
                 len(info.partitions),
                 info.name,

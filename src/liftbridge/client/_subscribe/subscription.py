@@ -1,20 +1,20 @@
-"""A subscription as an async iterator. After a fault it continues without gaps and without duplicates.
+"""A subscription to one partition, which resumes after failures without gaps or duplicates.
 
-This works because every position becomes an offset first. "new", "latest" and a stop at the newest message
-would have another meaning after a fault. So the client asks the leader for the offset, and subscribes by
-number. After a fault, it subscribes again at the offset after the last received message.
+The positions "new" and "latest" would mean something else after a failure, so the client first resolves them
+to offsets with the leader. After a failure, it resubscribes at the offset after the last received message.
 
-Invariants: messages are returned in the order of their offsets, each once. Received messages are returned
-before an error is raised. A fault that lasts longer than `Options.retry_timeout` raises an error and never
-blocks.
+Retention or a purge may remove messages before a slow reader gets them, and the server then continues at the
+oldest one. Because the client sends the header `liftbridge-gaps`, the server announces this with an empty
+message, followed by a notice that contains only the next offset. Ordinary messages are never empty.
 
-Retention or a purge may remove messages before a slow reader gets them. The server then continues at the
-oldest one. A client that sends the metadata `liftbridge-gaps` is told so: an empty message, and a message
-that has only the offset where it continues. Other messages are never empty.
+With a filter, the server reports its position in the same way, so that the subscription can resume there. A
+server that does not confirm the filter sends all messages, and the client filters them. This is decided for
+each call, because the servers of a cluster may run different versions.
 
-With a filter, the server also reports its position in this way, and the subscription continues there after a
-fault. A server that does not confirm the filter sends all messages, and the client checks them. Each attempt
-decides that anew, because the servers of a cluster may have different versions.
+Invariants:
+- Messages are returned once each, in offset order.
+- Received messages are returned before an error is raised.
+- A failure that lasts longer than `Options.retry_timeout` raises an error.
 """
 
 from __future__ import annotations
@@ -32,10 +32,11 @@ import anyio
 import anyio.lowlevel
 
 from liftbridge.client._connections.connection import Call
-from liftbridge.client._connections.routing import Pauses, Router
+from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
+from liftbridge.client._connections.routing import Router
 from liftbridge.client._subscribe.filters import CONFIRMED, Filter
 from liftbridge.client._tracing.tracing import receiving
-from liftbridge.client._util.turns import Turns
+from liftbridge.client._util.time_slice import TimeSlice
 from liftbridge.client.errors import (
     ClientClosedError,
     ConsumerReplacedError,
@@ -72,29 +73,26 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
 if TYPE_CHECKING:
-    from liftbridge.client._tracing.spans import Reading
+    from liftbridge.client._tracing.spans import ReaderSpans
 
-_LEADER_ATTEMPTS = 5
-_STEADY = 5.0  # seconds of a live subscription after which a fault counts as a new one
-RENEWAL = 30.0  # seconds for an agent that writes a new token when the old one has expired already
-TRANSIENT = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
-"""Statuses after which the same call may succeed."""
-_PASSING = (
+_MAX_LEADER_ATTEMPTS = 5
+_STABLE_UPTIME = 5.0  # seconds of uptime after which a failure starts a new retry period
+RESUBSCRIBE_STATUSES = (
     *TRANSIENT,
     StatusCode.INTERNAL,
     StatusCode.FAILED_PRECONDITION,
-    StatusCode.RESOURCE_EXHAUSTED,  # the server has no room for the call now
+    StatusCode.RESOURCE_EXHAUSTED,  # the server is temporarily at its limit of calls
 )
-_TELL_GAPS = {"liftbridge-gaps": "1"}
+REPORT_GAPS = {"liftbridge-gaps": "1"}
 
 logger = logging.getLogger("liftbridge.client")
 
 OnGap = Callable[[Gap], None]
-"""Is called when messages were removed before they were read."""
+"""A callback for messages that were removed before they were read."""
 
 
 @dataclass(frozen=True)
-class Member:
+class GroupMember:
     """The member of a consumer group that a subscription belongs to."""
 
     group: str
@@ -103,8 +101,8 @@ class Member:
 
 
 @dataclass(frozen=True)
-class Wanted:
-    """What a subscription is to deliver."""
+class SubscriptionSpec:
+    """The parameters of a subscription: which partition and range to read, and how."""
 
     stream: str
     partition: int = 0
@@ -113,7 +111,7 @@ class Wanted:
     reverse: bool = False
     resume: bool = False
     read_replica: bool = False
-    member: Member | None = None
+    member: GroupMember | None = None
     filter: Filter | None = None
     newest_only: bool = False
     keep_paused: bool = False
@@ -130,71 +128,65 @@ class Wanted:
         if isinstance(self.stop, (datetime, Timestamp)):
             now = datetime.now(timezone.utc)
             if nanoseconds_of(self.stop) > nanoseconds_of(now):
-                raise ValueError(
-                    "the time to stop at lies in the future: messages up to it are still to come"
-                )
+                raise ValueError("the stop time lies in the future, so the last message is not known yet")
 
 
 class Subscription:
-    """Messages of one partition; made by `Client.subscribe`.
+    """An iterator over the messages of a stream, created by `Client.subscribe`.
 
-    Use it as `async with client.subscribe(...) as messages: async for message in messages: ...`. Entering
-    waits until
-    the subscription is live. One task at a time may iterate it.
+    Use it as `async with client.subscribe(...) as messages`, and iterate with `async for`. Entering the block
+    waits until the subscription is established. Only one task may iterate at a time. Iteration ends at the
+    stop position or, in reverse, at the oldest message.
 
-    Iteration ends when the stop position is reached, and in reverse at the oldest message. Otherwise it
-    raises:
-
-    - `StreamDeletedError`: the stream was deleted.
-    - `PartitionPausedError`: the partition was paused, and the subscription is not one that resumes it.
-    - `PartitionReadonlyError`: the partition is read-only and was read to its end.
-    - `LogTruncatedError`: the partition does not go on where it was left.
-    - `ConsumerReplacedError`: another member of the group reads the partition.
-    - `UnavailableError` and other `RpcError`s: a fault lasted longer than `Options.retry_timeout`, or cannot
-      be
-      helped; `DATA_LOSS` in `code` means that the log is damaged there, the text tells where it goes on.
+    Raises:
+        StreamDeletedError: The stream was deleted.
+        PartitionPausedError: The partition was paused, and `resume` is False.
+        PartitionReadonlyError: The partition is read-only and was read to its end.
+        LogTruncatedError: The partition no longer contains messages that were already delivered.
+        ConsumerReplacedError: Another member of the consumer group now reads the partition.
+        RpcError: A failure is permanent or lasted longer than `Options.retry_timeout`. The code DATA_LOSS
+            means that the log is damaged, and the message says at which offset it continues.
     """
 
     def __init__(
         self,
         router: Router,
-        wanted: Wanted,
+        wanted: SubscriptionSpec,
         options: Options,
         on_gap: OnGap | None = None,
         *,
         asked: bool = False,
     ) -> None:
-        """`asked`: somebody has just asked for the metadata of the stream."""
         self._router = router
-        self._asked = asked
+        self._metadata_is_fresh = asked
         self._wanted = wanted
         self._options = options
         self._on_gap = on_gap
-        self._turns = Turns()
-        self._spans: Reading | None = None  # only if a program that traces reads it itself
+        self._time_slice = TimeSlice()
+        self._spans: ReaderSpans | None = None  # set only if a traced application reads this object directly
         self._name = f"partition {wanted.partition} of stream {wanted.stream!r}"
         self._request = api_pb2.SubscribeRequest()
         self._call: Call | None = None
         self._arrived: Iterator[Message] = iter(())
-        self._handshake: list[bytes] = []  # what came with it
-        self._last: int | None = None  # offset of the last message that has arrived or was left out
+        self._handshake: list[bytes] = []  # messages that arrived together with the handshake
+        self._last: int | None = None  # the last offset that was received or filtered out
         self._filter = wanted.filter or None
         self._confirmed = False  # the server of the current call applies the filter
-        self._reached = Progress(wanted.partition, [], -1, 0)  # with a filter: the latest, without messages
-        self._gap_follows = False  # an empty message has come, which announces a gap or a position
-        self._gap_end = 0  # where the last gap ended; a later one begins there or behind it
-        self._lost: RpcError | None = None  # why it has to be opened again, until it is
-        self._at_once = False  # whether the first attempt to do so needs no pause before it
-        self._faulty: Pauses | None = None
+        self._reached = Progress(wanted.partition, [], -1, 0)  # the position reached with a filter
+        self._gap_follows = False  # an empty message has announced a gap or position notice
+        self._gap_end = 0  # the end of the last reported gap, so that none is reported twice
+        self._lost: RpcError | None = None  # the failure that requires resubscribing, until that succeeds
+        self._skip_backoff = False  # whether to resubscribe without an initial backoff
+        self._retries: RetryBudget | None = None
         self._live_since = 0.0
-        self._check_next = False
+        self._check_truncation = False
         self._ended = False
         self.faults = 0
-        """How often the subscription had to be opened again."""
+        """The number of times that the subscription had to reconnect."""
         self.missing = 0
-        """How many messages were removed before they could be read, by retention or a purge."""
+        """The number of messages that retention or a purge removed before they could be read."""
         self.begin = -1
-        """The first offset that was asked for, -1 if that was a time or a word."""
+        """The offset at which the subscription started, or -1 if the server resolved the start position."""
 
     async def __aenter__(self) -> Subscription:
         self._request = await self._resolve()
@@ -213,11 +205,11 @@ class Subscription:
 
     @property
     def live(self) -> bool:
-        """Whether a server serves it now. False while it is opened again after a fault, and at its end."""
+        """Whether the subscription is connected. It is False while reconnecting and after the end."""
         return self._call is not None
 
     def close(self) -> None:
-        """End the subscription: the server is told to stop. What has arrived and was not read is dropped."""
+        """Cancel the subscription and drop any unread messages."""
         if self._call is not None:
             self._call.cancel()
             self._call = None
@@ -231,8 +223,8 @@ class Subscription:
         spans = self._spans
         if spans is not None:
             spans.finish()
-        if self._turns.due() and length_hint(self._arrived):
-            await self._turns.end()
+        if self._time_slice.expired() and length_hint(self._arrived):
+            await self._time_slice.checkpoint()
         for message in self._arrived:
             return message if spans is None else spans.begin(message)
         self._arrived = iter(await self._batch())
@@ -241,18 +233,19 @@ class Subscription:
         raise StopAsyncIteration
 
     async def batch(self) -> list[Message]:
-        """Return the messages that have arrived, at least one; an empty list at the end.
+        """Wait for at least one message and return all that have arrived, or an empty list at the end.
 
         Raises:
-            LiftbridgeError: as iteration does.
+            LiftbridgeError: The same errors as iteration.
         """
         received = receiving(self._spans)
         return received(list(self._arrived) or await self._batch())
 
     async def progress(self) -> Progress | None:
-        """As `batch`, but it also returns when a filter has only left out messages. None at the end.
+        """Return the next messages together with the read position, or None at the end.
 
-        So a program can store a cursor, or show how far a search is, while no message passes.
+        Unlike `batch`, this also returns when a filter has only skipped messages. A program can therefore
+        store a cursor or show the progress of a search while nothing matches.
         """
         if self._filter is not None and not length_hint(self._arrived):
             received, raw = receiving(self._spans), await self._next_encoded()
@@ -266,9 +259,9 @@ class Subscription:
         return Progress(last.partition, messages, last.offset, last.timestamp)
 
     async def encoded_batch(self) -> list[bytes]:
-        """As `batch`, but each message is an encoded `Message` of proto/api.proto.
+        """Return the next messages like `batch`, but as serialized `Message`s of proto/api.proto.
 
-        Programs that copy streams save time by it. Do not use it beside `batch` or iteration.
+        This saves decoding when copying a stream. Do not mix it with `batch` or iteration.
         """
         raw = await self._receive()
         if raw and self._filter is None:
@@ -276,7 +269,8 @@ class Subscription:
         return raw
 
     async def _next_encoded(self) -> list[bytes] | None:
-        """As `encoded_batch`, but empty if only `_reached` has moved, and None at the end."""
+        """Return the next encoded messages, an empty list if only the position advanced, or None
+        at the end."""
         if self._filter is None:
             return await self.encoded_batch() or None
         raw = await self._receive(positions=True)
@@ -286,26 +280,28 @@ class Subscription:
         raw = await self._receive()
         if not raw:
             return []
-        self._turns.begin()
+        self._time_slice.begin()
         messages = [message_of(item) for item in raw]
         if self._filter is None:
             self._note(messages[0], messages[-1])
         return messages
 
     async def _receive(self, *, positions: bool = False) -> list[bytes]:
-        """The messages that arrive next; none at the end. With `positions`, also none if only `_reached` has
-        moved."""
+        """Return the next encoded messages, or an empty list at the end.
+
+        With `positions`, an empty list is also returned when a filter has only advanced `_reached`.
+        """
         while True:
-            # Here, as a cancellation behind `receive` would lose what it has returned.
+            # Checkpoint first, because a cancellation after `receive` would lose its messages.
             await anyio.lowlevel.checkpoint()
             if self._ended:
                 return []
-            if self._lost is not None:  # a read was cancelled before it was opened again
-                await self._go_on(self._lost)
+            if self._lost is not None:  # an earlier read was cancelled while resubscribing
+                await self._resubscribe(self._lost)
                 continue
             call = self._call
             if call is None:
-                raise ClientClosedError("a subscription is read inside of its `async with` block")
+                raise ClientClosedError("a subscription must be read inside its `async with` block")
             try:
                 raw = self._handshake or await call.receive()
                 self._handshake = []
@@ -325,7 +321,7 @@ class Subscription:
             return raw
 
     def _take_filtered(self, raw: list[bytes], wanted: Filter) -> list[bytes]:
-        """Return the messages that pass, report gaps, and set `_reached`."""
+        """Return the messages that match the filter, report gaps, and update `_reached`."""
         kept: list[bytes] = []
         last, skipped = None, 0
         for is_message, items in groupby(raw, bool):
@@ -377,7 +373,7 @@ class Subscription:
             self._last = following - 1
         logger.warning(
             "%s: %d messages from offset %d on were removed by retention or a purge before they were read; "
-            "reading goes on at offset %d. If nobody has purged the stream, read faster or let it keep more",
+            "reading goes on at offset %d. Unless the stream was purged, read faster or raise its retention",
             self._name,
             gap.count,
             gap.first,
@@ -387,20 +383,20 @@ class Subscription:
             self._on_gap(gap)
 
     def _note(self, first: Message, last: Message) -> None:
-        """Remember how far the received messages go."""
-        if self._check_next:
-            self._check_next = False
+        """Record the last received offset, and detect a truncated log after resubscribing."""
+        if self._check_truncation:
+            self._check_truncation = False
             wanted = self._wanted
             if self._last is not None and not wanted.reverse and first.offset <= self._last:
                 self.close()
                 raise LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, first.offset)
         self._last = max(last.offset, self._gap_end - 1)
-        self._faulty = None
+        self._retries = None
 
     # Positions.
 
     async def _resolve(self) -> api_pb2.SubscribeRequest:
-        """Make the request, with words for positions replaced by offsets."""
+        """Build the request, resolving the positions "new" and "latest" to offsets."""
         wanted = self._wanted
         request = api_pb2.SubscribeRequest(
             stream=wanted.stream,
@@ -421,22 +417,22 @@ class Subscription:
         relative = wanted.stop == "latest" or (wanted.start in ("new", "latest") and not wanted.reverse)
         newest = await self._newest() if relative else None
         if wanted.stop == "latest" and newest == -1:
-            self._ended = True  # there is nothing; the server says so with an error
+            self._ended = True  # the partition is empty, which the server would report as an error
         self._set_start(request, newest)
         self._set_stop(request, newest)
         return request
 
     async def _newest(self) -> int | None:
-        """The newest offset; None if the position must be left to the server."""
+        """Return the partition's newest offset, or None if the server must resolve the position."""
         wanted, options = self._wanted, self._options
-        if not self._asked:
+        if not self._metadata_is_fresh:  # set if the caller has just refreshed the metadata
             self._router.forget(wanted.stream)
         info = await self._router.partition(wanted.stream, wanted.partition)
         if info.paused:
-            # The leader of a paused partition does not answer for it, and nothing is added to it.
+            # A paused partition has no leader to ask, but it does not grow, so the metadata is accurate.
             return info.newest_offset if info.newest_offset >= 0 else None
         if info.readonly and wanted.start == "new" and not (await self._router.stream(wanted.stream)).mirror:
-            return None  # beyond the end of what has ended there is no offset to ask for
+            return None  # a read-only partition has no offset after its end to start from
         return (
             await leader_info(self._router, wanted.stream, wanted.partition, options.timeout)
         ).newest_offset
@@ -471,31 +467,31 @@ class Subscription:
     # Opening.
 
     async def _open_first(self) -> None:
-        pauses = Pauses(self._options.timeout, 0.01)
+        retries = RetryBudget(self._options.timeout, 0.01)
         refused = 0
         while True:
             try:
-                await self._open(pauses)
+                await self._open(retries)
             except TlsError:
                 raise
             except RpcError as error:
                 refused += error.code is StatusCode.FAILED_PRECONDITION
-                again = error.code is StatusCode.UNAVAILABLE or refused
-                if not again or refused >= _LEADER_ATTEMPTS or not await pauses.wait():
+                retry = error.code is StatusCode.UNAVAILABLE or refused
+                if not retry or refused >= _MAX_LEADER_ATTEMPTS or not await retries.wait():
                     raise
             else:
                 return
 
-    async def _open(self, pauses: Pauses) -> None:
-        """One attempt: find the leader, ask, wait for the handshake."""
+    async def _open(self, retries: RetryBudget) -> None:
+        """Make one attempt to subscribe: find the leader, send the request and wait for the handshake."""
         wanted = self._wanted
         call: Call | None = None
         try:
-            with anyio.fail_after(pauses.left):
+            with anyio.fail_after(retries.left):
                 connection = await self._router.leader(
                     wanted.stream, wanted.partition, replica=wanted.read_replica, lasting=True
                 )
-                call = await connection.call("Subscribe", metadata=_TELL_GAPS)
+                call = await connection.call("Subscribe", metadata=REPORT_GAPS)
                 await call.send(message_frame(self._request.SerializeToString()), last=True)
                 first = await call.receive()
             _check_handshake(first)
@@ -512,10 +508,10 @@ class Subscription:
         self._handshake = first[1:]
         self._confirmed = CONFIRMED in call.leading
         self._gap_follows = False
-        self._check_next = True
+        self._check_truncation = True
         self._live_since = anyio.current_time()
 
-    # Ends and faults.
+    # Termination and failures.
 
     def _on_clean_end(self) -> None:
         if self._wanted.member is not None:
@@ -527,9 +523,10 @@ class Subscription:
         raise UnavailableError(StatusCode.UNAVAILABLE, "the server has ended the subscription")
 
     async def _on_end(self, call: Call, error: RpcError) -> None:
-        """Decide what the end of the call means: go on, be done, or raise.
+        """Handle the end of the call: resubscribe, finish the iteration, or raise an error.
 
-        Servers end subscriptions with RESOURCE_EXHAUSTED. A call that was reset has no trailing metadata.
+        Servers signal the regular end of a subscription with RESOURCE_EXHAUSTED. A reset call can have the
+        same status, but has no trailers.
         """
         wanted = self._wanted
         if isinstance(error, ResponseTooLargeError):
@@ -546,76 +543,77 @@ class Subscription:
         if error.code is StatusCode.NOT_FOUND:
             self.close()
             raise StreamDeletedError(error.code, f"stream {wanted.stream!r} was deleted") from error
-        if _tells_pause(error) and not wanted.resume:
+        if _is_pause(error) and not wanted.resume:
             self.close()
             raise self._paused(error) from error
-        if error.code not in _PASSING:
+        if error.code not in RESUBSCRIBE_STATUSES:
             self.close()
             raise error
         self.faults += 1
         self._call = None
         self._lost = error
-        self._at_once = self._faulty is None or anyio.current_time() - self._live_since > _STEADY
-        if self._at_once:
-            self._faulty = Pauses(self._options.retry_timeout, self._options.retry_pause)
-        await self._go_on(error)
+        self._skip_backoff = self._retries is None or anyio.current_time() - self._live_since > _STABLE_UPTIME
+        if self._skip_backoff:
+            self._retries = RetryBudget(self._options.retry_timeout, self._options.retry_pause)
+        await self._resubscribe(error)
 
     def _paused(self, error: RpcError) -> PartitionPausedError:
         text = f"{self._name} is paused: publish to it, or subscribe with resume=True"
         return PartitionPausedError(error.code, text)
 
-    async def _go_on(self, fault: RpcError) -> None:
-        """Open the subscription again, where it was left; when this is cancelled, the next read does it."""
+    async def _resubscribe(self, fault: RpcError) -> None:
+        """Resubscribe after the last received offset. If this is cancelled, the next read continues it."""
         if self._done():
             self.close()
             return
         self._continue_at_last()
-        pauses, reason = self._faulty, fault
-        assert pauses is not None
-        renewed_by = anyio.current_time() + RENEWAL
-        at_once, self._at_once = self._at_once, False
-        if not at_once and not await pauses.wait():  # it came up, delivered nothing and broke again
+        retries, reason = self._retries, fault
+        assert retries is not None
+        renewed_by = anyio.current_time() + TOKEN_RENEWAL_TIMEOUT
+        skip_backoff, self._skip_backoff = self._skip_backoff, False
+        # Back off if the last call failed without delivering anything.
+        if not skip_backoff and not await retries.wait():
             self.close()
-            raise self._paused(fault) if _tells_pause(fault) else fault
+            raise self._paused(fault) if _is_pause(fault) else fault
         while True:
             try:
-                await self._open(pauses)
+                await self._open(retries)
             except TlsError:
                 self.close()
                 raise
             except RpcError as error:
                 if not isinstance(error, DeadlineExceededError):
-                    reason = error  # says more than that the time is over
-                again = error.code in _PASSING or (
+                    reason = error  # more informative than a later timeout
+                retry = error.code in RESUBSCRIBE_STATUSES or (
                     isinstance(error, UnauthenticatedError)
                     and self._router.renews_token
                     and anyio.current_time() < renewed_by
                 )
-                if again and await pauses.wait():
+                if retry and await retries.wait():
                     continue
                 self.close()
-                await self._on_failed_return(reason)
+                await self._on_resubscribe_failed(reason)
                 return
             else:
                 return
 
-    async def _on_failed_return(self, error: RpcError) -> None:
-        """The subscription was live once and cannot be opened any more."""
+    async def _on_resubscribe_failed(self, error: RpcError) -> None:
+        """Raise the error for a failed resubscription, or return if nothing was left to read."""
         wanted = self._wanted
         if isinstance(error, NotFoundError):
             raise StreamDeletedError(error.code, f"stream {wanted.stream!r} was deleted") from error
         if isinstance(error, InvalidArgumentError):
-            # Nothing is left between where it goes on and where it ends.
+            # The range from the resume offset to the stop position is empty.
             if self._request.stopPosition == api_pb2.STOP_TIMESTAMP:
                 return
-            info: PartitionInfo = await self._router.partition(wanted.stream, wanted.partition)
+            info = await self._router.partition(wanted.stream, wanted.partition)
             if info.readonly:
                 text = f"{self._name} is read-only and was read to its end"
                 raise PartitionReadonlyError(error.code, text) from error
         raise error
 
     def _done(self) -> bool:
-        """Whether everything has arrived, so that only the word of it was lost."""
+        """Return whether the last requested message has arrived, so that only the final status was lost."""
         if self._last is None:
             return False
         stop = self._request.stopOffset if self._request.stopPosition == api_pb2.STOP_OFFSET else None
@@ -629,21 +627,23 @@ class Subscription:
             self._request.startOffset = self._last - 1 if self._wanted.reverse else self._last + 1
 
 
-def _tells_pause(error: RpcError) -> bool:
-    """Whether a subscription ended because its partition was paused. Some released servers use the same
-    status when leadership moves, and only the reason differs."""
+def _is_pause(error: RpcError) -> bool:
+    """Return whether a subscription ended because its partition was paused.
+
+    Some released servers use the same status when leadership moves, and only the reason differs.
+    """
     return error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.NOT_LEADER
 
 
 def _check_handshake(first: list[bytes]) -> None:
-    """Every subscription begins with an empty message, which says that it is live."""
+    """Check that the subscription starts with the empty message that confirms it."""
     if not first or first[0]:
         raise RpcError(StatusCode.INTERNAL, "the subscription does not begin with an empty message")
 
 
 def is_empty_range(error: LiftbridgeError, stop: StopPosition) -> bool:
-    """Whether a subscription failed because it ends at a time, or at the newest message, and nothing is in
-    its range. Servers refuse such a request."""
+    """Return whether the server rejected a subscription because nothing precedes its stop
+    time or "latest"."""
     refused = isinstance(error, InvalidArgumentError) or (
         isinstance(error, RpcError) and error.reason == Reason.EMPTY_RANGE
     )
@@ -651,11 +651,11 @@ def is_empty_range(error: LiftbridgeError, stop: StopPosition) -> bool:
 
 
 async def leader_info(router: Router, stream: str, partition: int, timeout: float) -> PartitionInfo:
-    """What the leader of a partition says about it.
+    """Fetch a partition's metadata from its leader.
 
     Raises:
-        NotFoundError: there is no such partition.
-        RpcError: the leader does not answer, or the partition is paused.
+        NotFoundError: The partition does not exist.
+        RpcError: The leader does not respond, or the partition is paused.
     """
     request = api_pb2.FetchPartitionMetadataRequest(stream=stream, partition=partition)
     raw = await router.call_leader(

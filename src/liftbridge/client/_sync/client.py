@@ -1,10 +1,10 @@
-"""The classes of `liftbridge.client.sync`. Their methods run those of the async client and wait.
+"""The classes of `liftbridge.client.sync`, whose methods run those of the async client and wait.
 
-Names, parameters and types come from the async classes, so a method takes one line here. A test fails while
-one is missing.
+Names, signatures and docstrings are copied from the async classes, so most methods take one line here. A test
+fails if one is missing.
 
-Invariant: Ctrl-C during a wait loses no message. The event loop puts what arrives into the objects here, and
-the next call returns it.
+Invariant: Ctrl-C during a wait loses no message. The event loop stores received messages in these wrappers,
+and the next call returns them.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from liftbridge.client._cluster import cluster
 from liftbridge.client._groups import consumer as groups
 from liftbridge.client._publish import future as publish_future
 from liftbridge.client._publish import publisher as publishing
-from liftbridge.client._queues import sync as queues
-from liftbridge.client._queues.sync import Handler
 from liftbridge.client._subscribe import subscription
-from liftbridge.client._sync.loop import EventLoop, Held
+from liftbridge.client._sync import queues
+from liftbridge.client._sync.loop import BackgroundLoop, HeldContext
+from liftbridge.client._sync.queues import Handler
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Ack, AckPolicy, Message, Outgoing, Progress
@@ -34,7 +34,11 @@ from liftbridge.client.values import Ack, AckPolicy, Message, Outgoing, Progress
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-    from liftbridge.client._publish.arguments import ToStream, ToSubject, WithAck
+    from liftbridge.client._publish.arguments import (
+        PolicyWithAck,
+        PublishArguments,
+        PublishToSubjectArguments,
+    )
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -42,63 +46,63 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-_CHUNK = 1000  # messages of `send_batch` that go to the event loop at a time
+_SEND_BATCH_SIZE = 1000  # messages that `send_batch` passes to the event loop at a time
 
 
-class _Facade(Generic[A_co]):
-    """An object of the async client, and the loop that it lives in."""
+class _SyncWrapper(Generic[A_co]):
+    """The base of the synchronous wrappers: an async object and the event loop that it belongs to."""
 
-    def __init__(self, loop: EventLoop, original: A_co) -> None:
+    def __init__(self, loop: BackgroundLoop, original: A_co) -> None:
         self._loop = loop
         self._original = original
 
-    def _left(self, error: BaseException | None) -> None:
-        """Called in the caller's thread when the block of this object is left."""
+    def _on_exit(self, error: BaseException | None) -> None:
+        """Clean up in the caller's thread when this object's `with` block exits."""
 
 
-F = TypeVar("F", bound=_Facade[Any])
+F = TypeVar("F", bound=_SyncWrapper[Any])
 
 
-class _Block(Generic[T, F]):
-    """A block for `with`, where the async client has one for `async with`."""
+class _SyncContextManager(Generic[T, F]):
+    """A synchronous context manager that wraps an async one."""
 
     def __init__(
         self,
-        loop: EventLoop,
+        loop: BackgroundLoop,
         manager: AbstractAsyncContextManager[T, bool | None],
-        facade: Callable[[EventLoop, T], F],
+        wrap: Callable[[BackgroundLoop, T], F],
     ) -> None:
         self._loop = loop
-        self._held = Held(loop, manager)
-        self._facade = facade
+        self._held = HeldContext(loop, manager)
+        self._wrap = wrap
 
     def __enter__(self) -> F:
-        self._entered = self._facade(self._loop, self._held.open())
+        self._entered = self._wrap(self._loop, self._held.open())
         return self._entered
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._entered._left(error)
+        self._entered._on_exit(error)
         self._held.close(failed=error is not None)
 
 
 def _blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[_Facade[A], P], T]:
-    """Make a method that runs an async one and waits for its result."""
+) -> Callable[Concatenate[_SyncWrapper[A], P], T]:
+    """Create a method that runs an async method and waits for its result."""
 
-    def call(self: _Facade[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._loop.run(method, self._original, *args, **kwargs)
 
     return _documented(call, method)
 
 
-def _making(
-    method: Callable[Concatenate[A, P], T], facade: Callable[[EventLoop, T], R], returns: str
-) -> Callable[Concatenate[_Facade[A], P], R]:
-    """Make a method that returns another object where the async one returns an object of the loop."""
+def _wrapping(
+    method: Callable[Concatenate[A, P], T], wrap: Callable[[BackgroundLoop, T], R], returns: str
+) -> Callable[Concatenate[_SyncWrapper[A], P], R]:
+    """Create a method that calls a plain method in the event loop and wraps the returned object."""
 
-    def call(self: _Facade[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return facade(self._loop, self._loop.call(method, self._original, *args, **kwargs))
+    def call(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return wrap(self._loop, self._loop.call(method, self._original, *args, **kwargs))
 
     return _documented(call, method, returns)
 
@@ -113,24 +117,24 @@ def _documented(call: Callable[P, T], original: Callable[..., Any], returns: str
     return call
 
 
-class PublishFuture(_Facade[publish_future.PublishFuture]):
-    """What will become of one message."""
+class PublishFuture(_SyncWrapper[publish_future.PublishFuture]):
+    """The pending result of `Publisher.send`."""
 
     @property
     def done(self) -> bool:
-        """Whether it is settled."""
+        """Whether the message was acknowledged or has failed."""
         return self._original.done
 
     @property
     def error(self) -> LiftbridgeError | None:
-        """What went wrong, None if nothing did or it is not settled."""
+        """The error of a failed message, or None if it succeeded or is still pending."""
         return self._original.error
 
     def result(self) -> publish_future.Result:
-        """Wait for the ack and return it; None with `AckPolicy.NONE`.
+        """Wait for the ack and return it, or None with `AckPolicy.NONE`.
 
         Raises:
-            LiftbridgeError: as `Client.publish` does.
+            LiftbridgeError: The same errors as `Client.publish`.
         """
         return self._loop.run(self._wait)
 
@@ -140,17 +144,17 @@ class PublishFuture(_Facade[publish_future.PublishFuture]):
 
 def _sending(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, publish_future.PublishFuture]],
-) -> Callable[Concatenate[_Facade[A], P], PublishFuture]:
-    """Make a method that runs an async one and returns its future for a caller without `await`."""
+) -> Callable[Concatenate[_SyncWrapper[A], P], PublishFuture]:
+    """Create a method that runs an async method and wraps the `PublishFuture` that it returns."""
 
-    def call(self: _Facade[A], /, *args: P.args, **kwargs: P.kwargs) -> PublishFuture:
+    def call(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> PublishFuture:
         return PublishFuture(self._loop, self._loop.run(method, self._original, *args, **kwargs))
 
     return _documented(call, method, "PublishFuture")
 
 
-class Publisher(_Facade[publishing.Publisher]):
-    """Many messages in flight to one stream; made by `Client.publisher`.
+class Publisher(_SyncWrapper[publishing.Publisher]):
+    """A pipelined publisher for one stream, created by `Client.publisher`.
 
     `send_batch` is faster than `send`, which wakes the client's thread for each message.
     """
@@ -158,20 +162,20 @@ class Publisher(_Facade[publishing.Publisher]):
     send = _sending(publishing.Publisher.send)
 
     def send_batch(self, messages: Iterable[bytes | Outgoing]) -> list[PublishFuture]:
-        """Send many messages; waits while too many are on their way.
+        """Queue many messages for sending, waiting whenever `max_in_flight` or `max_bytes` is reached.
 
         Args:
-            messages: values, or messages with keys and headers. They may come from a generator, which runs in
-                the thread of the caller.
+            messages: Plain values, or `Outgoing` messages with keys and headers. A generator runs in
+                the caller's thread.
 
         Returns:
-            Their futures, in the same order.
+            The futures for the acks, in the same order.
 
         Raises:
-            LiftbridgeError: as `send` does; the messages before that one are sent.
+            LiftbridgeError: As in `send`. The messages before the failing one are still sent.
         """
         waiting, futures = iter(messages), list[PublishFuture]()
-        while chunk := list(islice(waiting, _CHUNK)):
+        while chunk := list(islice(waiting, _SEND_BATCH_SIZE)):
             sent = self._loop.run(self._original.send_batch, chunk)
             futures += [PublishFuture(self._loop, future) for future in sent]
         return futures
@@ -180,25 +184,25 @@ class Publisher(_Facade[publishing.Publisher]):
 
     @property
     def outstanding(self) -> int:
-        """Messages that are not settled yet."""
+        """The number of messages that are neither acknowledged nor failed."""
         return self._original.outstanding
 
     @property
     def maybe_lost(self) -> int:
-        """With `AckPolicy.NONE`: how many messages were refused, or sent on a call that broke."""
+        """With `AckPolicy.NONE`, the number of messages that were rejected or sent on a call that broke."""
         return self._original.maybe_lost
 
 
-class Subscription(_Facade[subscription.Subscription]):
-    """Messages of one partition; made by `Client.subscribe`.
+class Subscription(_SyncWrapper[subscription.Subscription]):
+    """An iterator over the messages of a stream, created by `Client.subscribe`.
 
-    Use it as `with client.subscribe(...) as messages: for message in messages: ...`. Entering waits until the
-    subscription is live. It ends, and raises errors, as `liftbridge.client.Subscription` does.
+    Use it as `with client.subscribe(...) as messages`, and iterate with `for`. Entering the block waits until
+    the subscription is established. It ends and raises errors like `liftbridge.client.Subscription`.
     """
 
-    def __init__(self, loop: EventLoop, original: subscription.Subscription) -> None:
+    def __init__(self, loop: BackgroundLoop, original: subscription.Subscription) -> None:
         super().__init__(loop, original)
-        self._held = Held(loop, original)
+        self._held = HeldContext(loop, original)
         self._arrived: deque[Message] = deque()
         self._progress: Progress | None = None
         # Spans have to be current in the caller's thread, not in that of the loop.
@@ -213,7 +217,7 @@ class Subscription(_Facade[subscription.Subscription]):
             self._spans.finish(error)
         self._arrived.clear()
         self._progress = None
-        with suppress(ClientClosedError):  # then it has ended, too
+        with suppress(ClientClosedError):  # closing the client has already ended the subscription
             self._held.close(failed=error is not None)
 
     def __iter__(self) -> Iterator[Message]:
@@ -230,10 +234,10 @@ class Subscription(_Facade[subscription.Subscription]):
         return self._arrived.popleft() if spans is None else spans.begin(self._arrived.popleft())
 
     def batch(self) -> list[Message]:
-        """Return the messages that have arrived, at least one; an empty list at the end.
+        """Wait for at least one message and return all that have arrived, or an empty list at the end.
 
         Raises:
-            LiftbridgeError: as iteration does.
+            LiftbridgeError: The same errors as iteration.
         """
         received = receiving(self._spans)
         if not self._arrived:
@@ -245,9 +249,10 @@ class Subscription(_Facade[subscription.Subscription]):
         return list(arrived)
 
     def progress(self) -> Progress | None:
-        """As `batch`, but it also returns when a filter has only left out messages. None at the end.
+        """Return the next messages together with the read position, or None at the end.
 
-        So a program can store a cursor, or show how far a search is, while no message passes.
+        Unlike `batch`, this also returns when a filter has only skipped messages. A program can therefore
+        store a cursor or show the progress of a search while nothing matches.
         """
         received = receiving(self._spans)
         if not self._arrived and self._progress is None:
@@ -270,42 +275,42 @@ class Subscription(_Facade[subscription.Subscription]):
             self._arrived.extend(self._progress.messages)
 
     def close(self) -> None:
-        """End the subscription: the server is told to stop. What has arrived and was not read is dropped."""
+        """Cancel the subscription and drop any unread messages."""
         self._arrived.clear()
         self._progress = None
         self._loop.call(self._original.close)
 
     @property
     def live(self) -> bool:
-        """Whether a server serves it now. False while it is opened again after a fault, and at its end."""
+        """Whether the subscription is connected. It is False while reconnecting and after the end."""
         return self._original.live
 
     @property
     def faults(self) -> int:
-        """How often the subscription had to be opened again."""
+        """The number of times that the subscription had to reconnect."""
         return self._original.faults
 
     @property
     def missing(self) -> int:
-        """How many messages were removed before they could be read, by retention or a purge."""
+        """The number of messages that retention or a purge removed before they could be read."""
         return self._original.missing
 
 
-class Consumer(_Facade[groups.Consumer]):
-    """Messages of the partitions that the group has given to this member; made by `Client.consumer`.
+class Consumer(_SyncWrapper[groups.Consumer]):
+    """An iterator over the messages assigned to a consumer group member, created by `Client.consumer`.
 
-    Iterate it. Messages of one partition come in order; a message is handled when the next one is asked for.
-    The client's thread keeps the membership, however long that takes.
+    Messages are ordered within each partition. A message counts as handled when the next one is requested.
+    The client's thread keeps sending heartbeats, however long the handling takes.
     """
 
-    def __init__(self, loop: EventLoop, original: groups.Consumer) -> None:
+    def __init__(self, loop: BackgroundLoop, original: groups.Consumer) -> None:
         super().__init__(loop, original)
         self.group = original.group
         self.id = original.id
         self._next: Message | None = None
-        self._spans, original._spans = original._spans, None  # as in `Subscription`
+        self._spans, original._spans = original._spans, None  # spans belong to the caller's thread
 
-    def _left(self, error: BaseException | None) -> None:
+    def _on_exit(self, error: BaseException | None) -> None:
         if self._spans is not None:
             self._spans.finish(error)
 
@@ -329,18 +334,17 @@ class Consumer(_Facade[groups.Consumer]):
 
     @property
     def assignments(self) -> Mapping[str, tuple[int, ...]]:
-        """The partitions this member reads now, by stream."""
+        """The partitions that are currently assigned to this member, by stream."""
         return self._loop.call(lambda: self._original.assignments)
 
     @property
     def missing(self) -> int:
-        """How many messages were removed before this member could read them, by retention or a purge."""
+        """The number of messages that retention or a purge removed before this member could read them."""
         return self._original.missing
 
 
-class Cluster(_Facade[cluster.Cluster]):
-    """The calls for operators, as `client.cluster`. Every method takes a time-out in seconds, and raises what
-    `Client` says; FAILED_PRECONDITION, as an `RpcError`, when the state of the cluster does not allow it."""
+class Cluster(_SyncWrapper[cluster.Cluster]):
+    """The operator API, `client.cluster`: the synchronous form of `liftbridge.client.Cluster`."""
 
     status = _blocking(cluster.Cluster.status)
     contents = _blocking(cluster.Cluster.contents)
@@ -381,18 +385,18 @@ class Cluster(_Facade[cluster.Cluster]):
     streams = _blocking(cluster.Cluster.streams)
 
 
-class Client(_Facade[client.Client]):
-    """A client; made by `connect`. Any number of threads may use it.
+class Client(_SyncWrapper[client.Client]):
+    """A synchronous client of a Liftbridge cluster, created by `connect`. Many threads may use it.
 
-    Errors and time-outs are those of `liftbridge.client.Client`. Close it with `close`, or use it as
-    `with connect(...) as client`.
+    Errors and timeouts are those of `liftbridge.client.Client`. Call `close` when done, or
+    use it as `with connect(...) as client`.
     """
 
-    def __init__(self, loop: EventLoop, held: Held[client.Client]) -> None:
+    def __init__(self, loop: BackgroundLoop, held: HeldContext[client.Client]) -> None:
         super().__init__(loop, held.open())
         self._held = held
         self.cluster = Cluster(loop, self._original.cluster)
-        """The calls for those who operate a cluster."""
+        """The operator API."""
 
     def __enter__(self) -> Client:
         return self
@@ -401,7 +405,7 @@ class Client(_Facade[client.Client]):
         self.close()
 
     def close(self) -> None:
-        """Leave all blocks of this client that are open, and close its connections. Repeat it as you like."""
+        """Exit all open blocks of this client and close its connections. Further calls do nothing."""
         try:
             with suppress(ClientClosedError):
                 self._held.close(failed=False)
@@ -415,15 +419,19 @@ class Client(_Facade[client.Client]):
     metadata = _blocking(client.Client.metadata)
     stream = _blocking(client.Client.stream)
     partition = _blocking(client.Client.partition)
-    publisher = _making(
-        client.Client.publisher, lambda loop, block: _Block(loop, block, Publisher), "Block[Publisher]"
+    publisher = _wrapping(
+        client.Client.publisher,
+        lambda loop, block: _SyncContextManager(loop, block, Publisher),
+        "Block[Publisher]",
     )
-    subscribe = _making(client.Client.subscribe, Subscription, "Subscription")
+    subscribe = _wrapping(client.Client.subscribe, Subscription, "Subscription")
     latest = _blocking(client.Client.latest)
-    consumer = _making(
-        client.Client.consumer, lambda loop, block: _Block(loop, block, Consumer), "Block[Consumer]"
+    consumer = _wrapping(
+        client.Client.consumer,
+        lambda loop, block: _SyncContextManager(loop, block, Consumer),
+        "Block[Consumer]",
     )
-    queue = _making(client.Client.queue, queues.Queue, "Queue")
+    queue = _wrapping(client.Client.queue, queues.Queue, "Queue")
     table = _blocking(client.Client.table)
     set_cursor = _blocking(client.Client.set_cursor)
     fetch_cursor = _blocking(client.Client.fetch_cursor)
@@ -432,24 +440,39 @@ class Client(_Facade[client.Client]):
 
         @overload
         def publish(
-            self, stream: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToStream]
+            self,
+            stream: str,
+            value: bytes,
+            *,
+            ack_policy: PolicyWithAck = ...,
+            **more: Unpack[PublishArguments],
         ) -> Ack: ...
 
         @overload
         def publish(
-            self, stream: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToStream]
+            self, stream: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[PublishArguments]
         ) -> Ack | None: ...
 
         def publish(self, *args: Any, **kwargs: Any) -> Ack | None: ...
 
         @overload
         def publish_to_subject(
-            self, subject: str, value: bytes, *, ack_policy: WithAck = ..., **more: Unpack[ToSubject]
+            self,
+            subject: str,
+            value: bytes,
+            *,
+            ack_policy: PolicyWithAck = ...,
+            **more: Unpack[PublishToSubjectArguments],
         ) -> Ack: ...
 
         @overload
         def publish_to_subject(
-            self, subject: str, value: bytes, *, ack_policy: AckPolicy, **more: Unpack[ToSubject]
+            self,
+            subject: str,
+            value: bytes,
+            *,
+            ack_policy: AckPolicy,
+            **more: Unpack[PublishToSubjectArguments],
         ) -> Ack | None: ...
 
         def publish_to_subject(self, *args: Any, **kwargs: Any) -> Ack | None: ...
@@ -474,11 +497,11 @@ class Client(_Facade[client.Client]):
         reserve: int = 1000,
         start: Literal["earliest", "new"] = "earliest",
     ) -> None:
-        """Call a handler for each job that this worker gets, as `liftbridge.client.Client.work` does.
+        """Run a worker that calls a handler for each job, like `liftbridge.client.Client.work`.
 
-        With a `concurrency` of 1 the handler runs in this thread, and Ctrl-C interrupts it. With more, it
-        runs in so many threads. Instead of being cancelled, a handler gets a `BaseException`. Outside of the
-        main thread, that happens only when its current blocking call returns.
+        With a `concurrency` of 1, the handler runs in the calling thread, and Ctrl-C interrupts it. Otherwise
+        it runs in that many threads. Instead of being cancelled, a handler gets a `BaseException`. Outside
+        the main thread, that is raised only when the current blocking call returns.
         """
         jobs = self.queue(
             stream,
@@ -497,12 +520,12 @@ class Client(_Facade[client.Client]):
 def _connecting(
     connect: Callable[P, AbstractAsyncContextManager[client.Client, bool | None]],
 ) -> Callable[P, Client]:
-    """Make the function that connects, and starts the thread of the client."""
+    """Create the synchronous `connect`, which also starts the client's event loop thread."""
 
     def call(*args: P.args, **kwargs: P.kwargs) -> Client:
-        loop = EventLoop()
+        loop = BackgroundLoop()
         try:
-            return Client(loop, Held(loop, loop.call(connect, *args, **kwargs)))
+            return Client(loop, HeldContext(loop, loop.call(connect, *args, **kwargs)))
         except BaseException:
             loop.stop()
             raise
@@ -519,5 +542,5 @@ def run_with(
     *args: P.args,
     **kwargs: P.kwargs,
 ) -> T:
-    """Run a coroutine function with the async client behind this one, in its thread."""
+    """Run a coroutine function in a synchronous client's thread, passing it the underlying async client."""
     return connected._loop.run(function, connected._original, *args, **kwargs)

@@ -1,19 +1,18 @@
-"""An event loop in a background thread, on which `liftbridge.client.sync` runs the client.
+"""An event loop in a background thread, on which `liftbridge.client.sync` runs the async client.
 
-The thread is a daemon, because the interpreter would wait for any other thread at its end, and a notebook
-rarely closes its client.
+The thread is a daemon, because the interpreter would otherwise wait for it at exit, and notebooks rarely
+close their clients.
 
 Invariants:
+- The thread stops when `stop` is called, when the `BackgroundLoop` is garbage collected, and at interpreter
+  exit. Open blocks are exited first, starting with the newest.
+- Every call returns, because a stopping loop cancels all calls.
+- An exception in the caller's thread, such as KeyboardInterrupt, cancels the call and waits for it to finish,
+  so no call continues unnoticed.
+- A forked process does not have the thread. Calls raise an error there, and exiting a block does nothing.
 
-- The thread ends when `stop` is called, when nobody refers to the `EventLoop` any more, and at the end of the
-  interpreter. Blocks that are still open are left first, the newest first.
-- A call returns, whatever happens: a loop that ends cancels all calls.
-- An exception in the caller's thread, such as KeyboardInterrupt, cancels the call and waits for its end. So
-  no call continues unnoticed.
-- A forked process has no such thread. Calls there raise an error, and leaving a block does nothing.
-
-Under gevent and eventlet, threads are greenlets of one thread, which can run one event loop. So the clients
-of a thread share a loop there, and it ends with the last of them.
+Under gevent and eventlet, threads are greenlets of one OS thread, which can run only one event loop. The
+clients of that thread therefore share a loop, which stops with the last of them.
 """
 
 from __future__ import annotations
@@ -40,26 +39,26 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class EventLoop:
-    """An event loop in a thread of its own. Any number of threads may use it."""
+class BackgroundLoop:
+    """An asyncio event loop in a background thread, which any number of threads may use."""
 
     def __init__(self) -> None:
-        self._worker = _shared_worker() if _threads_are_greenlets() else _Worker()
-        self._kept: _Kept = {}
+        self._worker = _shared_worker() if _threads_are_greenlets() else _LoopThread()
+        self._kept: _KeptTasks = {}
         self._end = weakref.finalize(self, self._worker.leave, self._kept)
         self._worker.start(self._kept)
 
     @property
     def forked(self) -> bool:
-        """Whether this process is a fork of the one that has the thread."""
+        """Whether this process was forked from the one that started the thread."""
         return self._worker.process != os.getpid()
 
     def run(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a coroutine function and wait for its result.
+        """Run a coroutine function in the loop and wait for its result.
 
         Raises:
-            ClientClosedError: the loop has ended, or belongs to the parent process.
-            RuntimeError: this is the thread of the loop, which cannot wait for itself.
+            ClientClosedError: The loop has stopped, or belongs to the parent process.
+            RuntimeError: The caller is the loop's own thread, which would deadlock.
         """
         worker = self._worker
         if self.forked:
@@ -70,29 +69,29 @@ class EventLoop:
             raise ClientClosedError(text)
         if threading.get_ident() == worker.thread.ident:
             raise RuntimeError("functions that the client calls, such as partitioners, cannot use it")
-        call = _Call(partial(in_callers_trace(function), *args, **kwargs))
+        call = _SubmittedCall(partial(in_callers_trace(function), *args, **kwargs))
         try:
             worker.begin(call)
-            # Importing Polars makes the system restart a wait without a time-out after Ctrl-C.
-            while not call.answer.done():
+            # Wait with a timeout: once Polars is imported, Ctrl-C no longer interrupts an untimed wait.
+            while not call.future.done():
                 with contextlib.suppress(FutureTimeoutError):
-                    call.answer.exception(1.0)
-            return call.answer.result()
+                    call.future.exception(1.0)
+            return call.future.result()
         except CancelledError:
             raise ClientClosedError("the client was closed during the call") from None
         except ClientClosedError as error:
             raise ClientClosedError(str(error).replace("async with", "with")) from None
         except BaseException:
-            if not call.answer.done():
+            if not call.future.done():
                 worker.cancel(call)
                 with contextlib.suppress(CancelledError):
-                    call.answer.exception()
+                    call.future.exception()
             raise
         finally:
             worker.calls.discard(call)
 
     def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a plain function in the thread of the loop, where objects of the client may be used."""
+        """Call a plain function in the loop's thread, where it may use the async client's objects."""
 
         async def calling() -> T:
             return function(*args, **kwargs)
@@ -100,37 +99,34 @@ class EventLoop:
         return self.run(calling)
 
     def stop(self) -> None:
-        """End the thread and wait for its end, unless other clients use it.
-
-        Does nothing if it has ended, or in a forked process.
-        """
+        """Stop and join the thread, unless other clients share it. Does nothing in a forked process."""
         self._end()
         if self._worker.ends:
             self._worker.wait()
 
     def keep(self, task: asyncio.Task[None]) -> None:
-        """Cancel this task when the loop ends, after those that were kept later."""
+        """Register a task to be cancelled when the loop stops. Tasks are cancelled newest first."""
         kept = self._kept
         kept[task] = None
         task.add_done_callback(lambda ended: kept.pop(ended, None))
 
 
-class Held(Generic[T]):
-    """An async context manager that a task of the loop holds open.
+class HeldContext(Generic[T]):
+    """An async context manager that a task in the background loop keeps open for a synchronous caller.
 
-    One task has to enter and leave it, because it may have a task group.
+    A single task must enter and exit the context manager, because it may contain a task group.
     """
 
-    def __init__(self, loop: EventLoop, manager: AbstractAsyncContextManager[T, bool | None]) -> None:
+    def __init__(self, loop: BackgroundLoop, manager: AbstractAsyncContextManager[T, bool | None]) -> None:
         self._loop = loop
-        self._holder = _Holder(manager)
+        self._holder = _ContextHolderTask(manager)
 
     def open(self) -> T:
-        """Enter it; returns what it gives."""
+        """Enter the context manager and return its value."""
         return self._loop.run(self._open)
 
     def close(self, *, failed: bool) -> None:
-        """Leave it, with an exception if the caller's block has failed. Leaving it twice does nothing."""
+        """Exit the context manager, with an exception if the caller's block `failed`. This is idempotent."""
         if not self._loop.forked:
             self._loop.run(self._holder.close, failed)
 
@@ -145,12 +141,12 @@ class Held(Generic[T]):
             await _cancel(task)
             raise
         if not entered.done():
-            await task  # raises why
+            await task  # raises the error from entering
         return entered.result()
 
 
-class _Holder(Generic[T]):
-    """The task of a `Held`. It does not refer to the `EventLoop`, as it lives as long as the loop."""
+class _ContextHolderTask(Generic[T]):
+    """The task of a `HeldContext`. It must not refer to the `BackgroundLoop`, or that is never collected."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T, bool | None]) -> None:
         self._manager = manager
@@ -180,99 +176,98 @@ class _Holder(Generic[T]):
 
 
 class _FailedBlockError(Exception):
-    """Stands for the exception that has left the caller's block. That one may be a KeyboardInterrupt, which
-    would end the event loop."""
+    """A stand-in for the exception in the caller's block, since a KeyboardInterrupt would stop the loop."""
 
 
-class _Call(Generic[T]):
-    """A coroutine on its way through the loop, and its answer for the thread that waits."""
+class _SubmittedCall(Generic[T]):
+    """A coroutine that is submitted to the loop, and the future on which the calling thread waits."""
 
     def __init__(self, function: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self.answer: Future[T] = Future()
+        self.future: Future[T] = Future()
         self._function = function
         self._task: asyncio.Task[T] | None = None
 
     def begin(self) -> None:
-        """Start it. Called in the thread of the loop, as the methods below."""
+        """Start the coroutine. Like the methods below, this runs in the loop's thread."""
         self._task = asyncio.get_running_loop().create_task(self._run())
         self._task.add_done_callback(self._end)
 
     async def _run(self) -> T:
-        return await self._function()  # within the task, as wrong arguments raise here
+        return await self._function()  # called inside the task, so that argument errors reach the future
 
     def cancel(self) -> None:
-        """Cancel it; its answer comes when it has ended."""
-        if self._task is None:  # the caller was interrupted before it began
-            self.answer.cancel()
+        """Cancel the coroutine. The future is completed once it has finished."""
+        if self._task is None:  # the caller was interrupted before the call started
+            self.future.cancel()
         else:
             self._task.cancel()
 
     def _end(self, task: asyncio.Task[T]) -> None:
         if task.cancelled():
-            self.answer.cancel()
+            self.future.cancel()
         elif (error := task.exception()) is not None:
-            self.answer.set_exception(error)
+            self.future.set_exception(error)
         else:
-            self.answer.set_result(task.result())
+            self.future.set_result(task.result())
 
 
-_Kept: TypeAlias = "dict[asyncio.Task[None], None]"
-"""The tasks that an `EventLoop` keeps, the oldest first."""
+_KeptTasks: TypeAlias = "dict[asyncio.Task[None], None]"
+"""The tasks registered with `BackgroundLoop.keep`, oldest first."""
 
 
-class _Worker:
-    """The thread and its loop. It does not refer to the `EventLoop`, so that this one can be collected."""
+class _LoopThread:
+    """The thread and its event loop. It must not refer to a `BackgroundLoop`, or that is never collected."""
 
     def __init__(self) -> None:
         self.process = os.getpid()
-        self.calls: set[_Call[Any]] = set()
-        self._users: list[_Kept] = []
-        # Not `new_event_loop`: trio-asyncio has that make loops that run in Trio only.
+        self.calls: set[_SubmittedCall[Any]] = set()
+        self._users: list[_KeptTasks] = []
+        # Avoid `new_event_loop`, which trio-asyncio patches to return loops that run only inside Trio.
         self._loop = asyncio.SelectorEventLoop()
         self._ended = False
         self.ends = False
-        """Whether the thread is to end. Nobody may begin to use it."""
+        """Whether the thread is stopping, and so accepts no new users."""
         self._stopped = asyncio.Event()
         self._ending: set[asyncio.Task[None]] = set()
         self.thread = threading.Thread(target=self._run, name="liftbridge client", daemon=True)
         self._started = False
 
-    def start(self, kept: _Kept) -> None:
-        """An `EventLoop` uses the thread from now on. The first one starts it, and other greenlets run."""
+    def start(self, kept: _KeptTasks) -> None:
+        """Register a user, and start the thread for the first one. Other greenlets may run meanwhile."""
         self._users.append(kept)
         if not self._started:
             self._started = True
             _workers.add(self)
             self.thread.start()
 
-    def begin(self, call: _Call[Any]) -> None:
-        """Start a call. It is answered even if the loop ends before it begins."""
+    def begin(self, call: _SubmittedCall[Any]) -> None:
+        """Submit a call. Its future is completed even if the loop stops before the call starts."""
         self.calls.add(call)
-        if self._ended:  # some loops take calls after that
+        if self._ended:  # some loops still accept callbacks after they are closed
             self.calls.discard(call)
             raise ClientClosedError("the client is closed")
         try:
-            # A context of its own: that of the caller may say that Trio runs here.
+            # Use a fresh context, because the caller's may tell sniffio that Trio is running.
             self._loop.call_soon_threadsafe(self._begin, call, context=Context())
         except RuntimeError:  # the loop is closed
             self.calls.discard(call)
             raise ClientClosedError("the client is closed") from None
 
-    def _begin(self, call: _Call[Any]) -> None:
+    def _begin(self, call: _SubmittedCall[Any]) -> None:
         if self._stopped.is_set():
-            call.answer.cancel()
+            call.future.cancel()
         else:
             call.begin()
 
-    def cancel(self, call: _Call[Any]) -> None:
+    def cancel(self, call: _SubmittedCall[Any]) -> None:
         """Cancel a call, which may have ended."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call.cancel)
 
-    def leave(self, kept: _Kept) -> None:
-        """An `EventLoop` does not use the thread any more. The last one has it end.
+    def leave(self, kept: _KeptTasks) -> None:
+        """Unregister a user, and stop the thread if it was the last.
 
-        Does not wait: the garbage collector calls this in any thread.
+        This never waits, because the garbage collector may call it in any thread.
         """
         others = [user for user in self._users if user is not kept]
         if not others:
@@ -282,20 +277,20 @@ class _Worker:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel_kept, kept)
 
-    def _cancel_kept(self, kept: _Kept) -> None:
+    def _cancel_kept(self, kept: _KeptTasks) -> None:
         ending = self._loop.create_task(_cancel_newest_first(kept))
         self._ending.add(ending)  # asyncio keeps only weak references to tasks
         ending.add_done_callback(self._ending.discard)
 
     def stop(self) -> None:
-        """Have the thread end, without waiting for that."""
+        """Ask the thread to stop, without waiting."""
         self.ends = True
         if self.process == os.getpid():
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._stopped.set)
 
     def wait(self) -> None:
-        """Have the thread end, and wait for that."""
+        """Stop the thread and join it."""
         self.stop()
         if self.process == os.getpid() and threading.get_ident() != self.thread.ident:
             self.thread.join()
@@ -307,7 +302,7 @@ class _Worker:
             self._loop.close()
             self._ended = True
             for call in list(self.calls):
-                call.answer.cancel()
+                call.future.cancel()
             _workers.discard(self)
 
     async def _serve(self) -> None:
@@ -318,20 +313,20 @@ class _Worker:
         await self._loop.shutdown_asyncgens()
 
 
-async def _cancel_newest_first(kept: _Kept) -> None:
+async def _cancel_newest_first(kept: _KeptTasks) -> None:
     while kept:
         task, _ = kept.popitem()
         await _cancel(task)
 
 
 async def _cancel(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel tasks and wait for their end; nobody asks for their results."""
+    """Cancel tasks and wait for them to finish, discarding their results."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-_workers: set[_Worker] = set()
+_workers: set[_LoopThread] = set()
 
 
 @atexit.register
@@ -341,7 +336,7 @@ def _join_all() -> None:
 
 
 def _threads_are_greenlets() -> bool:
-    """Whether gevent or eventlet has replaced threads."""
+    """Return whether gevent or eventlet has monkey-patched threading."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     return bool(
         (gevent is not None and gevent.is_module_patched("threading"))
@@ -349,8 +344,8 @@ def _threads_are_greenlets() -> bool:
     )
 
 
-def _shared_worker() -> _Worker:
-    """The worker of this thread, which all greenlets share."""
+def _shared_worker() -> _LoopThread:
+    """Return the loop thread that all greenlets of this OS thread share."""
     thread = threading.get_native_id()
     while (worker := _shared.get(thread)) is not None and worker.process == os.getpid():
         if not worker.ends:
@@ -358,9 +353,9 @@ def _shared_worker() -> _Worker:
         worker.wait()  # two loops cannot run at the same time
         if _shared.get(thread) is worker:
             del _shared[thread]
-    worker = _shared[thread] = _Worker()
+    worker = _shared[thread] = _LoopThread()
     return worker
 
 
-_shared: dict[int, _Worker] = {}
-"""Workers by the id of the thread in which they and their clients are greenlets."""
+_shared: dict[int, _LoopThread] = {}
+"""The shared loop threads under gevent and eventlet, by OS thread id."""

@@ -1,9 +1,7 @@
-"""The columns of a table: those of every message, and those for the fields of its JSON.
+"""The columns of a table: the fixed ones of every message, and those for the fields of JSON values.
 
-Invariant: the columns of a table, and those within a struct, have names that differ by more than their case.
-SQL could not tell them apart otherwise.
-
-Tests: tests/native/test_table_core.py, tests/client/test_client_table.py.
+Invariant: column names, and field names within a struct, differ by more than their case, because SQL could
+not distinguish them otherwise.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 MAX_DEPTH = 16
-"""Of lists and structs within each other. Readers of Arrow have limits, too."""
+"""The maximum nesting of lists and structs. Arrow readers have nesting limits too."""
 RAW_VALUE = "raw_value"
 _KINDS: dict[object, str] = {bool: "bool", int: "int", float: "float", str: "text", datetime: "datetime"}
 _KINDS |= {kind.__name__: name for kind, name in _KINDS.items() if isinstance(kind, type)}
@@ -22,11 +20,11 @@ _KINDS |= {"uint": "uint", "json": "json"}
 
 
 class Column(NamedTuple):
-    """A column, as `Rows` of `_table.pyx` takes it. That has the lists of kinds and sources.
+    """A column definition for `Rows` in `_table.pyx`, which lists the valid kinds and sources.
 
     Attributes:
-        source: the part of a message that it shows; "field" for a field or an item in JSON.
-        field: the name of that field.
+        source: The part of the message that the column shows, or "field" for a JSON field or list item.
+        field: The name of the JSON field.
     """
 
     kind: str
@@ -37,7 +35,7 @@ class Column(NamedTuple):
 
 
 def of_schema(schema: object, path: str = "schema", depth: int = 0) -> Column:
-    """The column for a type of JSON. Raises TypeError and ValueError."""
+    """Convert a user's JSON schema to a column. Raises TypeError and ValueError."""
     if depth > MAX_DEPTH:
         raise ValueError(f'{path} is more than {MAX_DEPTH} levels deep: give it the type "json"')
     if typing.get_origin(schema) is list:
@@ -60,7 +58,7 @@ def of_schema(schema: object, path: str = "schema", depth: int = 0) -> Column:
 
 
 def schema_of(column: Column) -> object:
-    """The inverse of `of_schema`, with the names of types, as JSON can have them."""
+    """Convert a column back to a JSON-serializable schema, with type names in place of types."""
     if column.kind == "struct":
         return {each.field: schema_of(each) for each in column.children}
     if column.kind == "list":
@@ -69,22 +67,22 @@ def schema_of(column: Column) -> object:
 
 
 def has_unknown_types(columns: Iterable[Column]) -> bool:
-    """Whether the sample has had no value for one of the columns, or for a part of one."""
+    """Return whether the sample had no value for one of the columns or their nested fields."""
     return any(each.kind == "unknown" or has_unknown_types(each.children) for each in columns)
 
 
 def is_name(text: str) -> bool:
-    """Whether Arrow can have it as a name: UTF-8 without NUL."""
+    """Return whether a string is a valid Arrow name, which means UTF-8 without NUL."""
     return "\0" not in text and text.encode(errors="replace").decode() == text
 
 
 def struct(fields: Mapping[str, Column]) -> Column:
-    """The column for an object with these fields."""
+    """Return the struct column for a JSON object with these fields."""
     return Column("struct", children=_named(kind._replace(field=name) for name, kind in fields.items()))
 
 
 def _named(fields: Iterable[Column], reserved: Iterable[str] = ()) -> tuple[Column, ...]:
-    """Name columns after their fields. If a name is taken, `value_` is put before it."""
+    """Name columns after their JSON fields, prefixing `value_` until each name is unique."""
     fields, taken = tuple(fields), {"", *reserved}
     own = {each.field.lower() for each in fields}
     named = []
@@ -100,9 +98,10 @@ def _named(fields: Iterable[Column], reserved: Iterable[str] = ()) -> tuple[Colu
 def columns_of(
     key: str, value: str, document: Column | None, chosen: Sequence[str] | None, *, flat: bool
 ) -> list[Column]:
-    """The columns of a table. `document` is the type of the JSON in values, if they are read as JSON.
+    """Return the columns of a table. `document` is the type of the JSON values, if they are parsed.
 
-    Fields that were not chosen follow as skipped columns. Raises ValueError if a chosen one does not exist.
+    JSON fields that are not in `chosen` are appended as skipped columns. Raises ValueError if a chosen column
+    does not exist.
     """
     before = [
         Column("int32", "partition", "partition"),

@@ -1,10 +1,10 @@
-"""Finds the types of columns from a sample of values, for `value="json"`.
+"""Inference of column types from a sample of JSON values, for `value="json"`.
 
-Invariant: the types change no value of the sample. Where no type fits all values, the column has their JSON
-as text. Only values that are no objects are ignored if others are: they would cost the table all its columns.
-Further values only ever widen a type.
-
-Tests: tests/native/test_table_core.py.
+Invariants:
+- The inferred types represent every sampled value exactly. If no type fits all values, the column holds their
+  JSON text. The exception is that non-objects among top-level objects are ignored, since they would cost the
+  table all its columns.
+- Further values only ever widen a type.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import json
 from liftbridge.client._tables.columns import MAX_DEPTH, Column, is_name, struct
 
 MAX_FIELDS = 1000
-"""An object with more different names is a map from data to data, and stays JSON."""
+"""An object with more distinct field names than this is treated as a map, and stays JSON text."""
 _EXACT_IN_FLOAT = 1 << 53
 
 
 class Shape:
-    """What the values at one place in the JSON have been so far."""
+    """The types and integer range seen so far at one path in the JSON values."""
 
     def __init__(self, depth: int = 0) -> None:
         self._depth = depth
@@ -29,7 +29,10 @@ class Shape:
         self._items: Shape | None = None
 
     def add_document(self, value: bytes) -> None:
-        """Look at the value of a message. One that is no JSON is counted when the table is read."""
+        """Add a message value to the sample.
+
+        Invalid JSON is ignored here, and counted when the table is read.
+        """
         try:
             document = json.loads(value.decode("utf-8-sig"))
         except (ValueError, RecursionError):
@@ -56,7 +59,7 @@ class Shape:
                     self._fields[name]._add(item)
 
     def column(self) -> Column:
-        """The column that fits them."""
+        """Return the column type that fits all values seen so far."""
         types = {dict} if self._depth == 0 and dict in self._types else self._types
         if types == {dict} and 0 < len(self._fields) <= MAX_FIELDS:
             return struct({name: shape.column() for name, shape in self._fields.items()})

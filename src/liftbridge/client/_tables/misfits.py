@@ -1,4 +1,4 @@
-"""Values that a table cannot hold, and the advice that a Python program gets for them."""
+"""Misfits, the values that do not fit their column's type, and advice on how to keep them."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from liftbridge.client._tables.columns import RAW_VALUE, Column, schema_of
-from liftbridge.client._tables.core import Rows
+from liftbridge.client._tables.compiled import Rows
 
 NO_OBJECT = "(no JSON object)"
 OTHER_FIELDS = "(other fields)"
-_LONGEST_SCHEMA = 1000  # characters in a warning
+_MAX_SCHEMA_LENGTH = 1000  # characters in a warning
 
 
 @dataclass(frozen=True)
@@ -19,9 +19,10 @@ class Misfit:
     """The values of one column that are null because they do not fit its type.
 
     Attributes:
-        name: the path of the column, such as `at.x` or `tags[]`; or NO_OBJECT, or OTHER_FIELDS.
-        source: the part of the message that they are in, as in `Column`.
-        partition, offset: of the first such message.
+        name: The path of the column, such as `at.x` or `tags[]`, or NO_OBJECT or OTHER_FIELDS.
+        source: The part of the message that contains the values, as in `Column`.
+        partition: The partition of the first affected message.
+        offset: The offset of the first affected message.
     """
 
     name: str
@@ -42,7 +43,7 @@ class Misfit:
 
 
 def misfits_of(rows: Rows, columns: Sequence[Column], *, inferred: bool) -> list[Misfit]:
-    """Those of a scan so far. A schema leaves other fields out on purpose, and inferred types do not."""
+    """Return a scan's misfits so far. Extra fields count only if the types were inferred, not given."""
     sources = {each.name: each.source for each in columns}
     tallies = {**rows.misfits(), NO_OBJECT: rows.no_objects}
     if inferred:
@@ -51,13 +52,13 @@ def misfits_of(rows: Rows, columns: Sequence[Column], *, inferred: bool) -> list
 
 
 def python_advice(misfit: Misfit, document: Column | None) -> str:
-    """The arguments of `Client.table` that keep the values. `document` is the type of their JSON."""
+    """Suggest arguments of `Client.table` that keep the values. `document` is the type of their JSON."""
     if misfit.name == NO_OBJECT:
         return f'columns=[..., "{RAW_VALUE}"] shows them'
     if document is not None and misfit.source in ("field", "document"):
         schema = json.dumps(schema_of(document), ensure_ascii=False)
         change = "add them" if misfit.name == OTHER_FIELDS else 'change its type to "float", "str" or "json"'
-        shown = schema if len(schema) <= _LONGEST_SCHEMA else '{"name": "type", ...}'
+        shown = schema if len(schema) <= _MAX_SCHEMA_LENGTH else '{"name": "type", ...}'
         return f"pass schema={shown} to `table`, and {change}"
     if misfit.name in ("key", "value"):
         return f'they are not UTF-8, so pass {misfit.name}="bytes" or {misfit.name}="base64"'

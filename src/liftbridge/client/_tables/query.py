@@ -1,4 +1,4 @@
-"""What a table is to contain: the checked arguments of `Client.table`, for all sources."""
+"""The validated arguments of `Client.table`, shared by all table sources."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from liftbridge.client._tables.columns import Column, of_schema
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
 
-Start = Literal["earliest"] | int | datetime | Timestamp
+TableStart = Literal["earliest"] | int | datetime | Timestamp
 """Where a table begins in each partition."""
 
 EARLIEST, LATEST = -(1 << 63), (1 << 63) - 1
@@ -22,13 +22,13 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
-class Query:
-    """`Client.table` explains most attributes.
+class TableQuery:
+    """The rows and columns that a table should contain. `Client.table` explains most attributes.
 
     Attributes:
-        first, last: the offsets, inclusive. `first` is None if the table begins wherever the log does.
-        since, until: the times in ns, inclusive.
-        document: the type of the JSON in values, if a schema gives it.
+        first, last: The offset range, inclusive. `first` is None to start at the beginning of the log.
+        since, until: The time range in ns, inclusive.
+        document: The type of the JSON values, if a schema was given.
     """
 
     stream: str
@@ -51,7 +51,7 @@ class Query:
         stream: str,
         *,
         partitions: Iterable[int] | None,
-        start: Start,
+        start: TableStart,
         stop: StopPosition,
         subjects: Iterable[str] | None,
         keys: Iterable[bytes] | None,
@@ -62,8 +62,8 @@ class Query:
         columns: Iterable[str] | None,
         flat: bool,
         on_gap: OnGap | None,
-    ) -> Query:
-        """Check the arguments. Raises ValueError and TypeError."""
+    ) -> TableQuery:
+        """Validate the arguments and build a query. Raises ValueError and TypeError."""
         if key not in _FORMS:
             raise ValueError(f'key is "bytes", "text" or "base64", not {key!r}; `keys=` selects messages')
         if value not in (*_FORMS, "json"):
@@ -74,7 +74,7 @@ class Query:
         last, until = _position("stop", "latest" if stop is None else stop, "latest")
         return cls(
             stream=stream,
-            partitions=_several("partitions", partitions, int),
+            partitions=_distinct_items("partitions", partitions, int),
             first=first,
             last=LATEST if last is None else last,
             since=EARLIEST if since is None else since,
@@ -83,13 +83,13 @@ class Query:
             key=key,
             value=value if schema is None else "json",
             document=None if schema is None else of_schema(schema),
-            columns=_several("columns", columns, str),
+            columns=_distinct_items("columns", columns, str),
             flat=flat,
             on_gap=on_gap,
         )
 
     def chosen(self, existing: Collection[int]) -> list[int]:
-        """The partitions to read, of those that the stream has. Raises NotFoundError."""
+        """Return the partitions to read. Raises NotFoundError if one is not in `existing`."""
         for number in self.partitions or ():
             if number not in existing:
                 raise NotFoundError(StatusCode.NOT_FOUND, f"stream {self.stream!r} has no partition {number}")
@@ -97,7 +97,7 @@ class Query:
 
 
 def _position(name: str, given: object, word: str) -> tuple[int | None, int | None]:
-    """The offset or the time of a position. The word has neither."""
+    """Convert a position to an (offset, time) pair. Both are None if it equals the keyword `word`."""
     if isinstance(given, (datetime, Timestamp)):
         return None, max(EARLIEST, min(nanoseconds_of(given), LATEST))
     if isinstance(given, int) and given >= 0:
@@ -107,8 +107,8 @@ def _position(name: str, given: object, word: str) -> tuple[int | None, int | No
     return None, None
 
 
-def _several(name: str, given: Iterable[_T] | None, kind: type[_T]) -> tuple[_T, ...] | None:
-    """The items of an argument, each once."""
+def _distinct_items(name: str, given: Iterable[_T] | None, kind: type[_T]) -> tuple[_T, ...] | None:
+    """Validate a list argument, and return its distinct items."""
     if given is None:
         return None
     if isinstance(given, (str, bytes, int)):

@@ -1,16 +1,15 @@
-"""The servers as the source of a table.
+"""The table source that reads from running servers.
 
-The range of each partition becomes offsets when the table is made. A scan then has a thread, an event loop
-and connections of its own, because its reader blocks, perhaps in the event loop of the client.
+Each partition's range is resolved to offsets when the table is created. A scan then uses its own thread,
+event loop and connections, because its reader blocks, possibly inside the client's event loop.
 
 Invariants:
-
-- A table has committed messages only, so no change of leaders changes its rows.
-- After a fault, a partition continues at the next offset, for up to `Options.retry_timeout`. The server's
-  reports move that offset over what a filter has left out.
-- A scan reads ahead up to three windows of HTTP/2 for each of up to `AT_ONCE` partitions.
-- A stream that was created again, or a log that has lost messages, is an error. The server would wait for
-  the missing offsets for ever.
+- A table contains only committed messages, so leader changes do not affect its rows.
+- After a failure, a partition resumes at the next offset, retrying for up to `Options.retry_timeout`. The
+  server's position reports advance that offset past filtered messages.
+- A scan reads ahead at most three HTTP/2 windows for each of up to `MAX_CONCURRENT_PARTITIONS` partitions.
+- A recreated stream or a truncated log is an error, since the server would wait forever for
+  the missing offsets.
 """
 
 from __future__ import annotations
@@ -26,12 +25,20 @@ import anyio.to_thread
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
 from liftbridge.client._connections.connection import Call
-from liftbridge.client._connections.routing import Pauses, Router
-from liftbridge.client._subscribe.subscription import TRANSIENT, Subscription, Wanted, leader_info, logger
-from liftbridge.client._sync.loop import EventLoop, Held
-from liftbridge.client._tables.core import Span
-from liftbridge.client._tables.query import EARLIEST, Query
-from liftbridge.client._tables.table import BATCH_SECONDS, Piece, Table, TableError
+from liftbridge.client._connections.retries import RetryBudget
+from liftbridge.client._connections.routing import Router
+from liftbridge.client._subscribe.subscription import (
+    REPORT_GAPS,
+    RESUBSCRIBE_STATUSES,
+    Subscription,
+    SubscriptionSpec,
+    leader_info,
+    logger,
+)
+from liftbridge.client._sync.loop import BackgroundLoop, HeldContext
+from liftbridge.client._tables.compiled import Span
+from liftbridge.client._tables.query import EARLIEST, TableQuery
+from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, Table, TableError
 from liftbridge.client.errors import (
     DeadlineExceededError,
     InvalidArgumentError,
@@ -50,34 +57,32 @@ from liftbridge.client.values import Gap, StreamInfo
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
-AT_ONCE = 32
-_PIECE_BYTES = 512 << 10
-_WAITING_PIECES = 4
-_COMMIT_SECONDS = 2.0
-_COMMIT_PAUSE = 0.002
-_PASSING = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.FAILED_PRECONDITION, StatusCode.RESOURCE_EXHAUSTED)
-_TELL_GAPS = {"liftbridge-gaps": "1"}
+MAX_CONCURRENT_PARTITIONS = 32
+_CHUNK_BYTES = 512 << 10
+_MAX_QUEUED_CHUNKS = 4
+_COMMIT_TIMEOUT = 2.0
+_COMMIT_POLL_DELAY = 0.002
 
-_Item: TypeAlias = Piece | Gap | Exception
+_Item: TypeAlias = MessageChunk | Gap | Exception
 _Deliver: TypeAlias = Callable[[bytearray | range], Awaitable[None]]
 
 
-async def table_of_servers(router: Router, options: Options, query: Query, *, resume: bool) -> Table:
-    """Fix the range of a table, and its columns."""
+async def table_of_servers(router: Router, options: Options, query: TableQuery, *, resume: bool) -> Table:
+    """Create a table, resolving its offset ranges and its columns."""
     router.forget(query.stream)
     info = await router.stream(query.stream)
-    source = _Servers(router, options, query, resume, info.creation_timestamp, len(info.partitions))
-    await _for_each(query.chosen(info.partitions), source.fix_range, AT_ONCE)
+    source = _ServerSource(router, options, query, resume, info.creation_timestamp, len(info.partitions))
+    await _for_each(query.chosen(info.partitions), source.fix_range, MAX_CONCURRENT_PARTITIONS)
     return await anyio.to_thread.run_sync(
         Table, query, source, anyio.from_thread.check_cancelled, abandon_on_cancel=True
     )
 
 
 async def _for_each(partitions: Iterable[int], work: Callable[[int], Awaitable[None]], at_once: int) -> None:
-    """Work on some partitions at a time. The first error ends all, and is raised without a group."""
+    """Run `work` for each partition, `at_once` at a time. The first error cancels the rest and is raised."""
     waiting, errors = iter(partitions), list[Exception]()
 
-    async def take_turns() -> None:
+    async def work_through() -> None:
         try:
             for number in waiting:
                 await work(number)
@@ -87,24 +92,24 @@ async def _for_each(partitions: Iterable[int], work: Callable[[int], Awaitable[N
 
     async with anyio.create_task_group() as tasks:
         for _ in range(at_once):
-            tasks.start_soon(take_turns)
+            tasks.start_soon(work_through)
     if errors:
         raise errors[0]
 
 
 @dataclass
-class _Servers:
-    """The `Source` of a table.
+class _ServerSource:
+    """The `TableSource` that reads a stream from the servers.
 
     Attributes:
-        router: that of the client. Scans take only addresses and credentials from it.
-        created: when the stream was created. Another one may get its name.
-        ranges: the offsets of each partition that has rows.
+        router: The client's router. Scans use only its addresses and credentials.
+        created: The stream's creation time, for detecting that it was recreated.
+        ranges: The offsets of each partition that has rows.
     """
 
     router: Router
     options: Options
-    query: Query
+    query: TableQuery
     resume: bool
     created: int
     partition_count: int
@@ -114,7 +119,9 @@ class _Servers:
         """Find the first and the last offset of a partition."""
         query = self.query
         if (await self.same_stream(self.router, number)).partitions[number].paused:
-            async with Subscription(self.router, Wanted(query.stream, number, resume=True), self.options):
+            async with Subscription(
+                self.router, SubscriptionSpec(query.stream, number, resume=True), self.options
+            ):
                 pass
         first, last = query.first, min(query.last, await self._committed(number))
         if first is None:
@@ -125,12 +132,16 @@ class _Servers:
             self.ranges[number] = range(first, last + 1)
 
     async def _committed(self, number: int) -> int:
-        """The last committed offset. Acks come before the commit, so wait a moment for what is stored."""
+        """Return the last committed offset, after waiting briefly for acknowledged messages
+        to be committed."""
         stream, timeout = self.query.stream, self.options.timeout
         info = await leader_info(self.router, stream, number, timeout)
-        stored, pauses = min(info.newest_offset, self.query.last), Pauses(_COMMIT_SECONDS, _COMMIT_PAUSE)
+        stored, retries = (
+            min(info.newest_offset, self.query.last),
+            RetryBudget(_COMMIT_TIMEOUT, _COMMIT_POLL_DELAY),
+        )
         while info.high_watermark < stored:
-            if not await pauses.wait():
+            if not await retries.wait():
                 logger.warning(
                     "the table of stream %r ends before offsets %d to %d of partition %d, because they are "
                     "not committed; `liftbridge cluster status` shows whether replicas are missing",
@@ -141,7 +152,10 @@ class _Servers:
         return min(info.high_watermark, stored)
 
     async def same_stream(self, router: Router, number: int | None = None) -> StreamInfo:
-        """What a router knows of the stream. Raises if it is another one, or the partition stays paused."""
+        """Return the stream's metadata.
+
+        Raises if it was recreated, or if partition `number` must stay paused.
+        """
         name, info = self.query.stream, None
         with suppress(NotFoundError):
             info = await router.stream(name)
@@ -152,18 +166,18 @@ class _Servers:
             raise PartitionPausedError(StatusCode.FAILED_PRECONDITION, text)
         return info
 
-    def read(self, enough: Container[int] | None = None) -> Generator[Piece | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         if not self.ranges:
             return
-        loop = EventLoop()
+        loop = BackgroundLoop()
         try:
-            items = Held(loop, self._reading(enough)).open()
+            items = HeldContext(loop, self._reading(enough)).open()
             done = 0.0
             while (arrived := loop.run(_arrived, items)) is not None:
-                for item in arrived or [Piece(0, b"", done)]:
+                for item in arrived or [MessageChunk(0, b"", done)]:
                     if isinstance(item, Exception):
                         raise item
-                    if isinstance(item, Piece):
+                    if isinstance(item, MessageChunk):
                         done = item.done
                     yield item
         finally:
@@ -173,7 +187,7 @@ class _Servers:
     async def _reading(
         self, enough: Container[int] | None
     ) -> AsyncIterator[MemoryObjectReceiveStream[_Item]]:
-        sending, items = anyio.create_memory_object_stream[_Item](_WAITING_PIECES)
+        sending, items = anyio.create_memory_object_stream[_Item](_MAX_QUEUED_CHUNKS)
         with sending, items:
             async with self.router.another() as router, anyio.create_task_group() as tasks:
                 tasks.start_soon(self._read_all, router, sending, enough)
@@ -194,7 +208,7 @@ class _Servers:
                 if isinstance(found, range):
                     await sending.send(Gap(query.stream, number, found.start, found.stop))
                 else:
-                    await sending.send(Piece(number, found, done / total))
+                    await sending.send(MessageChunk(number, found, done / total))
 
             await _PartitionReader(
                 self, router, number, span, deliver, () if enough is None else enough
@@ -203,20 +217,23 @@ class _Servers:
         with sending:
             try:
                 await self.same_stream(router)
-                await _for_each(sorted(self.ranges), read, AT_ONCE if enough is None else 1)
+                await _for_each(sorted(self.ranges), read, MAX_CONCURRENT_PARTITIONS if enough is None else 1)
                 router.forget(query.stream)
-                await self.same_stream(router)  # a partition that began late may be of another stream
-            except Exception as error:  # the reader of the table raises it
+                await self.same_stream(router)  # the stream may have been recreated during the scan
+            except Exception as error:  # re-raised in the thread that reads the table
                 await sending.send(error)
 
 
 async def _arrived(items: MemoryObjectReceiveStream[_Item]) -> list[_Item] | None:
-    """All that waits, because each call switches threads. Nothing after a while, and None at the end."""
+    """Return all queued items at once, because each call costs a thread switch.
+
+    Returns an empty list after `BATCH_SECONDS` without an item, and None at the end.
+    """
     arrived = []
     try:
         with anyio.move_on_after(BATCH_SECONDS), suppress(anyio.WouldBlock):
             arrived.append(await items.receive())
-            while len(arrived) < _WAITING_PIECES:
+            while len(arrived) < _MAX_QUEUED_CHUNKS:
                 arrived.append(items.receive_nowait())
     except anyio.EndOfStream:
         return arrived or None
@@ -225,15 +242,15 @@ async def _arrived(items: MemoryObjectReceiveStream[_Item]) -> list[_Item] | Non
 
 @dataclass
 class _PartitionReader:
-    """Reads the span of a partition.
+    """A reader of one partition's offset range, which resumes after failures.
 
     Attributes:
-        deliver: takes messages, and ranges of offsets that are gone. With None, the reader only looks for the
-            first message of the span.
-        enough: it ends early when its partition is in there.
+        deliver: Receives messages and ranges of removed offsets. If it is None, the reader only finds the
+            first message of the range.
+        enough: The partitions that are sampled sufficiently. The reader stops once its own is among them.
     """
 
-    source: _Servers
+    source: _ServerSource
     router: Router
     number: int
     span: Span
@@ -250,9 +267,9 @@ class _PartitionReader:
         return found or self.span.done or self.number in self.enough
 
     def _request(self) -> api_pb2.SubscribeRequest:
-        """The request for the rest of the span.
+        """Build the request for the rest of the range.
 
-        The search for the first message must stay without filters: it would read until one passes.
+        The search for the first message must not use filters, or it would read until a message matches.
         """
         source, span = self.source, self.span
         request = api_pb2.SubscribeRequest(
@@ -272,7 +289,7 @@ class _PartitionReader:
         return request
 
     async def run(self) -> None:
-        options, pauses = self.source.options, None
+        options, retries = self.source.options, None
         while not self._done:
             before = self.span.next_offset
             try:
@@ -283,9 +300,9 @@ class _PartitionReader:
                 self.router.forget(self.source.query.stream)
                 if isinstance(error, NotFoundError):
                     await self.source.same_stream(self.router)
-                if pauses is None or self.span.next_offset > before:
-                    pauses = Pauses(options.retry_timeout, options.retry_pause)
-                if error.code not in _PASSING or not await pauses.wait():
+                if retries is None or self.span.next_offset > before:
+                    retries = RetryBudget(options.retry_timeout, options.retry_pause)
+                if error.code not in RESUBSCRIBE_STATUSES or not await retries.wait():
                     error.message = f"{self._name} at offset {self.span.next_offset}: {error.message}"
                     raise
 
@@ -293,13 +310,13 @@ class _PartitionReader:
         source, span = self.source, self.span
         await source.same_stream(self.router, self.number)
         connection = await self.router.leader(source.query.stream, self.number, lasting=True)
-        with await connection.call("Subscribe", metadata=_TELL_GAPS) as call:
+        with await connection.call("Subscribe", metadata=REPORT_GAPS) as call:
             try:
                 received = await self._open(call)
             except InvalidArgumentError as error:
                 if error.reason != Reason.EMPTY_RANGE:
                     raise
-                # The log begins behind the end of the span.
+                # The log starts after the end of the range.
                 if (gone := span.skip_to(span.last + 1)) and self.deliver is not None:
                     await self.deliver(gone)
                 return
@@ -311,7 +328,7 @@ class _PartitionReader:
             await self._take_all(call, received)
 
     async def _open(self, call: Call) -> bytearray:
-        """Send the request, and return what has come behind the empty message that confirms it."""
+        """Send the request, and return the bytes that arrived after the empty handshake message."""
         received, confirmation = bytearray(), message_frame(b"")
         with anyio.move_on_after(self.source.options.timeout):
             await call.send(message_frame(self._request().SerializeToString()), last=True)
@@ -340,10 +357,11 @@ class _PartitionReader:
             if self._done:
                 return
             try:
-                # Each piece costs a switch of tasks and threads, so pieces grow while bytes come quickly.
-                received += await _receive(call, _PIECE_BYTES if used >= _PIECE_BYTES // 8 else 1)
+                # Each chunk costs a task and thread switch, so use large chunks while data arrives quickly.
+                received += await _receive(call, _CHUNK_BYTES if used >= _CHUNK_BYTES // 8 else 1)
             except RpcError as error:
-                # Servers end a subscription with this status. A call that was reset has no trailing metadata.
+                # This status marks the regular end of a subscription, unless it comes from a reset,
+                # which has no trailers.
                 if error.code is not StatusCode.RESOURCE_EXHAUSTED or not call.trailing:
                     raise
                 span.skip_to(span.last + 1)  # the last messages have expired, or compaction has removed them

@@ -1,38 +1,35 @@
-"""The spans of the client, by OpenTelemetry's semantic conventions for messaging.
+"""The client's spans, following OpenTelemetry's semantic conventions for messaging.
 
-Only `tracing.py` imports this module, and only in a program that has set a tracer provider.
+`tracing.py` imports this module only if the program has set a tracer provider.
 
-A `send` span lasts until the ack. The headers of the message carry its context, in the format of the
-program's propagators. A `process` span is a child of that span, and has a link to it. It is the current span
-from the moment when a loop gets its message until the loop asks for the next one, or its block is left.
+A `send` span lasts until the ack, and the program's propagators write its context into the message headers. A
+`process` span is a child of that span and links to it. It is the current span from when a loop receives the
+message until the loop requests the next one or its block exits.
 
-A loop has no `with` block of its own, so it cannot rely on the tokens of contexts: another task may ask for
-the next message, and the loops of two readers may take turns. Instead, the context of a `process` span refers
-to the one around it, and contexts whose spans have ended are skipped.
+A loop has no `with` block per message, so it cannot use context tokens: another task may request the next
+message, and the loops of two readers may interleave. Instead, the context of a `process` span refers to its
+enclosing context, and contexts whose spans have ended are skipped.
 
 Invariants:
-- The caller's headers are never changed, and headers that cannot be read never stop a reader.
-- Where OpenTelemetry suppresses instrumentation, there is no span, and no header is added.
-- Spans have no keys, values or subjects of stored messages, which may be personal data.
+- The caller's headers are never modified, and unreadable headers never stop a reader.
+- Where OpenTelemetry suppresses instrumentation, no span is created and no header is added.
+- Spans contain no keys, values or subjects of stored messages, which may be personal data.
 """
 
 from __future__ import annotations
 
+import enum
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from opentelemetry import context, propagate, trace
 
 from liftbridge.client.values import Ack, Message
 
-if TYPE_CHECKING:
-    from liftbridge.client._queues.holdings import Delivery
-    from liftbridge.client._queues.jobs import JobFields
-
-# The SDK keeps so many links of a span, unless it is configured otherwise.
+# The SDK's default limit of links per span.
 MAX_LINKS = 128
 
 _PARTITION = "messaging.destination.partition.id"
@@ -45,30 +42,52 @@ Attributes = dict[str, str | int | bool]
 logger = logging.getLogger("liftbridge.client")
 
 
-class Spans:
-    """Makes spans with one tracer."""
+class TracedMessage(Protocol):
+    """The fields of a message or job that its span records."""
+
+    @property
+    def stream(self) -> str: ...
+    @property
+    def partition(self) -> int: ...
+    @property
+    def offset(self) -> int: ...
+    @property
+    def headers(self) -> Headers: ...
+
+
+class TracedDelivery(Protocol):
+    """The fields of a job delivery that its span records."""
+
+    number: int
+
+    @property
+    def result(self) -> enum.Enum | None: ...
+
+
+class SpanFactory:
+    """A factory of the client's spans for one tracer."""
 
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
 
-    def sending(self, name: str, headers: Headers | None, *, is_subject: bool = False) -> Sending:
-        """Begin the span of a message to a stream or a subject."""
-        return Sending(self._tracer, name, headers or {}, is_subject=is_subject)
+    def sending(self, name: str, headers: Headers | None, *, is_subject: bool = False) -> SendSpan:
+        """Start the span of a message that is published to a stream or a subject."""
+        return SendSpan(self._tracer, name, headers or {}, is_subject=is_subject)
 
-    def reading(self, group: str = "", consumer: str = "") -> Reading:
-        """Return what makes the spans of one reader."""
-        return Reading(self._tracer, _member(group, consumer) if group else {})
+    def reading(self, group: str = "", consumer: str = "") -> ReaderSpans:
+        """Return the span tracker for one subscription or consumer."""
+        return ReaderSpans(self._tracer, _member_attributes(group, consumer) if group else {})
 
     def jobs(self, group: str, worker: str) -> JobSpans:
-        """Return what makes the spans of one worker."""
-        return JobSpans(self._tracer, _member(group, worker))
+        """Return the span tracker for one worker."""
+        return JobSpans(self._tracer, _member_attributes(group, worker))
 
 
-class Sending:
-    """The span of a message that is published.
+class SendSpan:
+    """The `send` span of a published message.
 
     Attributes:
-        headers: the caller's, and those with the context.
+        headers: The caller's headers plus those that carry the trace context.
     """
 
     def __init__(self, tracer: trace.Tracer, name: str, headers: Headers, *, is_subject: bool) -> None:
@@ -82,7 +101,7 @@ class Sending:
         if foreign and not ours.is_valid:
             parent = _extracted(headers, parent)
         self._span = tracer.start_span(
-            "send" if is_subject else f"send {name}",  # subjects often have ids, and names must be few
+            "send" if is_subject else f"send {name}",  # span names need low cardinality, unlike subjects
             parent,
             trace.SpanKind.CLIENT if foreign else trace.SpanKind.PRODUCER,
             _attributes("send", name, headers),
@@ -93,7 +112,7 @@ class Sending:
         )
 
     def end(self, ack: Ack | None, error: BaseException | None = None) -> None:
-        """End the span with the ack, or with what went wrong."""
+        """End the span, recording the ack or the error."""
         if ack is not None and ack.partition >= 0:
             self._span.set_attributes({_PARTITION: str(ack.partition), _OFFSET: ack.offset})
         if ack is not None and ack.duplicate:
@@ -102,7 +121,7 @@ class Sending:
 
 
 @dataclass(eq=False)
-class _Processing:
+class _ProcessSpan:
     """A `process` span, and the context that was current before it."""
 
     reader: object
@@ -115,22 +134,22 @@ class _Processing:
         _end(self.span, error)
 
 
-class Reading:
-    """The spans of one reader. As a context manager, it ends the last one with the error of the block."""
+class ReaderSpans:
+    """The spans of one subscription or consumer. On exit from a `with` block, the open span is ended."""
 
     def __init__(self, tracer: trace.Tracer, member: Attributes) -> None:
         self._tracer = tracer
         self._member = member
-        self._current: _Processing | None = None
+        self._current: _ProcessSpan | None = None
 
-    def __enter__(self) -> Reading:
+    def __enter__(self) -> ReaderSpans:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.finish(error)
 
     def begin(self, message: Message) -> Message:
-        """Make the span of a message the current one, and return the message."""
+        """Start a message's `process` span, make it current, and return the message."""
         self._current = _begin(self, self._tracer, message, self._member)
         return message
 
@@ -142,7 +161,8 @@ class Reading:
             context.attach(_without_ended(context.get_current()))
 
     def received(self, messages: list[Message], since: int) -> list[Message]:
-        """Record a batch that was asked for at a time, in ns since the epoch, and return it."""
+        """Record a `receive` span for a batch requested at `since` (ns since the epoch), and
+        return the batch."""
         if not messages or _is_suppressed(context.get_current()):
             return messages
         created = (
@@ -154,36 +174,39 @@ class Reading:
             f"receive {stream}",
             kind=trace.SpanKind.CLIENT,
             attributes=_attributes("receive", stream, {}) | {"messaging.batch.message_count": len(messages)},
-            links=[trace.Link(found, _place(message)) for found, message in created if found.is_valid],
+            links=[
+                trace.Link(found, _position_attributes(message))
+                for found, message in created
+                if found.is_valid
+            ],
             start_time=since,
         ).end()
         return messages
 
 
 class JobSpans:
-    """The spans of one worker. Its jobs run side by side, in any tasks or threads, so each span lasts until
-    its job has a result."""
+    """The spans of one worker. Its jobs run concurrently, so each span lasts until its job has a result."""
 
     def __init__(self, tracer: trace.Tracer, member: Attributes) -> None:
         self._tracer = tracer
         self._member = member
-        self._open: dict[Delivery, _Processing] = {}
+        self._open: dict[TracedDelivery, _ProcessSpan] = {}
 
-    def begin(self, delivery: Delivery, job: JobFields) -> None:
-        """Make the span of a job the current one."""
+    def begin(self, delivery: TracedDelivery, job: TracedMessage) -> None:
+        """Start a job's `process` span and make it current."""
         self.leave()
         attributes = self._member | {"messaging.liftbridge.delivery": delivery.number}
         self._open[delivery] = _begin(self, self._tracer, job, attributes)
 
     def leave(self) -> None:
-        """Let the span of the last job be current no more. Another task may still work on that job."""
+        """Deactivate the last job's span without ending it, since another task may still work on that job."""
         current = _without_ended(context.get_current())
         processing = _processing_in(current)
         if processing is not None and processing.reader is self:
             current = _without_ended(processing.outer)
         context.attach(current)
 
-    def end(self, delivery: Delivery, error: BaseException | None = None) -> None:
+    def end(self, delivery: TracedDelivery, error: BaseException | None = None) -> None:
         """End the span of a job, unless it has ended."""
         processing = self._open.pop(delivery, None)
         if processing is not None:
@@ -194,37 +217,34 @@ class JobSpans:
             processing.end(None)
 
     def end_all(self) -> None:
-        """End the spans of the jobs that are given back."""
+        """End the spans of all unfinished jobs."""
         for delivery in list(self._open):
             self.end(delivery)
 
 
-def _begin(
-    reader: object, tracer: trace.Tracer, message: Message | JobFields, more: Attributes
-) -> _Processing:
-    """Begin a `process` span, and make it the current one."""
+def _begin(reader: object, tracer: trace.Tracer, message: TracedMessage, more: Attributes) -> _ProcessSpan:
+    """Start a `process` span and make it current."""
     outer, headers = _without_ended(context.get_current()), message.headers
-    around = _around_all_messages(outer)
+    around = _outside_process_spans(outer)
     parent = _extracted(headers, around)
     created, ambient = _span_context(parent), _span_context(around)
     # The conventions also ask for a link to the span that the new one would have had as its parent.
     links = [] if created == ambient else [trace.Link(each) for each in (created, ambient) if each.is_valid]
-    attributes = _attributes("process", message.stream, headers) | more | _place(message)
+    attributes = _attributes("process", message.stream, headers) | more | _position_attributes(message)
     if _is_suppressed(outer):
         span = trace.NonRecordingSpan(created)
     else:
         name = f"process {message.stream}"
         span = tracer.start_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)
-    processing = _Processing(reader, span, outer)
+    processing = _ProcessSpan(reader, span, outer)
     context.attach(context.set_value(_PROCESSING, processing, trace.set_span_in_context(span, parent)))
     return processing
 
 
-def _processing_in(given: context.Context) -> _Processing | None:
-    """Return the `process` span that is current in a context. None also if the program has begun a span
-    within it."""
+def _processing_in(given: context.Context) -> _ProcessSpan | None:
+    """Return the `process` span of a context, or None if another span or none is current there."""
     found = given.get(_PROCESSING)
-    return found if isinstance(found, _Processing) and found.span is trace.get_current_span(given) else None
+    return found if isinstance(found, _ProcessSpan) and found.span is trace.get_current_span(given) else None
 
 
 def _without_ended(given: context.Context) -> context.Context:
@@ -233,9 +253,11 @@ def _without_ended(given: context.Context) -> context.Context:
     return given
 
 
-def _around_all_messages(given: context.Context) -> context.Context:
-    """Return the context outside of the messages of other readers, which say nothing about the next one.
-    Ended spans on the way are forgotten, so that readers that take turns keep no growing chain."""
+def _outside_process_spans(given: context.Context) -> context.Context:
+    """Return the context outside all `process` spans, since those are unrelated to the next message.
+
+    Ended spans are unlinked on the way, so that interleaving readers do not build an ever longer chain.
+    """
     while (processing := _processing_in(given)) is not None:
         given = processing.outer = _without_ended(processing.outer)
     return given
@@ -253,16 +275,16 @@ def _attributes(operation: str, destination: str, headers: Headers) -> Attribute
     return found
 
 
-def _member(group: str, name: str) -> Attributes:
+def _member_attributes(group: str, name: str) -> Attributes:
     return {"messaging.consumer.group.name": group, "messaging.client.id": name}
 
 
-def _place(message: Message | JobFields) -> Attributes:
+def _position_attributes(message: TracedMessage) -> Attributes:
     return {_PARTITION: str(message.partition), _OFFSET: message.offset}
 
 
 def _end(span: trace.Span, error: BaseException | None) -> None:
-    if isinstance(error, Exception):  # a cancellation or Ctrl-C is no fault of the message
+    if isinstance(error, Exception):  # a cancellation or Ctrl-C is not a failure of the message
         _record(span, error)
     span.end()
 
@@ -276,8 +298,11 @@ def _record(span: trace.Span, error: BaseException) -> None:
 
 
 def _is_suppressed(given: context.Context) -> bool:
-    """Whether libraries must make no spans in a context. The SDK marks that of an export, because the spans
-    of an exporter would be exported in turn. Its key has a random suffix, and no public name."""
+    """Return whether instrumentation is suppressed in a context.
+
+    The SDK suppresses it during an export, because the exporter's own spans would be exported in turn. The
+    context key has a random suffix and no public name.
+    """
     return any(value for key, value in given.items() if str(key).startswith("suppress_instrumentation"))
 
 
@@ -286,24 +311,26 @@ def _span_context(given: context.Context) -> Any:
 
 
 def _extracted(headers: Headers, into: context.Context) -> Any:
-    """Return a context with what headers carry. Their names count in any case, as in HTTP: clients of NATS
-    also write `Traceparent`."""
+    """Return `into` with the trace context from message headers added.
+
+    Header names are case-insensitive, as in HTTP, because NATS clients also write `Traceparent`.
+    """
     if not headers:
         return into
     carrier = {
         str(name).lower(): value.decode(errors="replace")
         for name, value in headers.items()
-        if isinstance(value, bytes)  # the publish refuses others, and says why
+        if isinstance(value, bytes)  # the publish itself reports values of other types
     }
     try:
         return propagate.extract(carrier, into)
-    except Exception:  # propagators are plugins, and a message that stops its reader would stop it for good
+    except Exception:  # a failing propagator plugin must not block the reader on this message forever
         logger.warning("the trace context in the headers of a message cannot be read", exc_info=True)
         return into
 
 
 def _injected(headers: Headers, given: context.Context) -> Headers:
-    """Return headers with a context instead of the one that they have."""
+    """Return a copy of the headers that carries the given trace context in place of any existing one."""
     fields: dict[str, str] = {}
     propagate.inject(fields, given)
     replaced = {name.lower() for name in fields}

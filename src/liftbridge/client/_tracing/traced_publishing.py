@@ -1,6 +1,6 @@
-"""The publisher of a program that traces: each message has a span from `send` to its ack.
+"""The publisher for traced programs, which gives each message a span from `send` to its ack.
 
-It is a class of its own, so that the publisher of other programs does not look at tracing for each message.
+It is a subclass so that untraced programs pay nothing for tracing per message.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
 
 if TYPE_CHECKING:
-    from liftbridge.client._tracing.spans import Sending, Spans
+    from liftbridge.client._tracing.spans import SendSpan, SpanFactory
 
 
 class TracedPublisher(Publisher):
-    """See the module. The other arguments are those of `Publisher`."""
+    """A `Publisher` that creates a `send` span for each message."""
 
-    def __init__(self, spans: Spans, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, spans: SpanFactory, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._spans = spans
 
@@ -38,16 +38,16 @@ class TracedPublisher(Publisher):
 
 
 class _TracedFuture(PublishFuture):
-    """Ends the span of its message."""
+    """A `PublishFuture` that ends its message's span when it gets its result."""
 
     __slots__ = ("_sending",)
 
-    def __init__(self, plain: PublishFuture, sending: Sending) -> None:
+    def __init__(self, plain: PublishFuture, sending: SendSpan) -> None:
         super().__init__(plain.correlation_id, plain.frame, plain.partition)
-        self._sending: Sending | None = sending
+        self._sending: SendSpan | None = sending
 
     def settle(self, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
         super().settle(ack, error)
-        if self._sending is not None:  # a message without an ack is settled again if it is sent again
+        if self._sending is not None:  # with `AckPolicy.NONE`, a resent message is settled twice
             sending, self._sending = self._sending, None
             sending.end(ack, error)

@@ -1,7 +1,7 @@
-"""Decides whether the client takes part in traces of OpenTelemetry. `spans.py` makes the spans.
+"""Detection of OpenTelemetry, and the tracing hooks that the rest of the client calls.
 
-A program that traces has imported OpenTelemetry to set its tracer provider. So the client only looks among
-the imported modules, and an installed package alone costs nothing.
+A traced program has already imported OpenTelemetry to set its tracer provider. The client therefore checks
+only `sys.modules`, and merely having the package installed costs nothing.
 
 Invariant: without a tracer provider, nothing of OpenTelemetry is imported, and no header is added.
 """
@@ -19,15 +19,15 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import Ack, Message
 
 if TYPE_CHECKING:
-    from liftbridge.client._tracing.spans import Reading, Spans
+    from liftbridge.client._tracing.spans import ReaderSpans, SpanFactory
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Publish = TypeVar("Publish", bound=Callable[..., Coroutine[Any, Any, Ack | None]])
 
 
-def spans_of(options: Options | None = None) -> Spans | None:
-    """Return what makes spans; None if the program does not trace now, or not with these options."""
+def spans_of(options: Options | None = None) -> SpanFactory | None:
+    """Return the span factory, or None if the program has no tracer or `options` disable tracing."""
     api = sys.modules.get("opentelemetry.trace")
     # Another thread may be in the middle of the import.
     if not hasattr(api, "get_tracer_provider") or (options is not None and not options.tracing):
@@ -37,28 +37,28 @@ def spans_of(options: Options | None = None) -> Spans | None:
 
 
 @functools.lru_cache(maxsize=1)
-def _spans(provider: Any) -> Spans | None:
+def _spans(provider: Any) -> SpanFactory | None:
     api = sys.modules["opentelemetry.trace"]
-    if isinstance(provider, api.ProxyTracerProvider):  # stands in until the program sets one
+    if isinstance(provider, api.ProxyTracerProvider):  # a placeholder until the program sets a provider
         return None
     from liftbridge import __version__
 
     tracer = provider.get_tracer("liftbridge.client", __version__)
     if isinstance(tracer, api.NoOpTracer):  # as with OTEL_SDK_DISABLED
         return None
-    from liftbridge.client._tracing.spans import Spans
+    from liftbridge.client._tracing.spans import SpanFactory
 
-    return Spans(tracer)
+    return SpanFactory(tracer)
 
 
-def reading_of(options: Options, group: str = "", consumer: str = "") -> Reading | None:
-    """Return what makes the spans of one reader, or None."""
+def reading_of(options: Options, group: str = "", consumer: str = "") -> ReaderSpans | None:
+    """Return the span tracker for one subscription or consumer, or None without tracing."""
     spans = spans_of(options)
     return None if spans is None else spans.reading(group, consumer)
 
 
-def receiving(reading: Reading | None) -> Callable[[list[Message]], list[Message]]:
-    """Note that a reader asks for a batch. The result records the batch that it gets, and returns it."""
+def receiving(reading: ReaderSpans | None) -> Callable[[list[Message]], list[Message]]:
+    """Start timing a batch request. Return a function that records the batch's span and returns the batch."""
     if reading is None:
         return lambda messages: messages
     reading.finish()
@@ -67,10 +67,10 @@ def receiving(reading: Reading | None) -> Callable[[list[Message]], list[Message
 
 @contextmanager
 def process_span(message: Message) -> Iterator[None]:
-    """Continue the trace of a message during a block: `with process_span(message): ...`.
+    """Continue a message's trace during a block: `with process_span(message): ...`.
 
-    A loop over a subscription or a consumer does this by itself. Use it for the messages of `batch`, and for
-    those that other tasks or threads handle. It does nothing in a program that does not trace.
+    Iterating a subscription or consumer does this automatically. Use it for messages from `batch`, and for
+    messages that other tasks or threads handle. It does nothing if the program does not use OpenTelemetry.
     """
     spans = spans_of()
     if spans is None:
@@ -82,7 +82,7 @@ def process_span(message: Message) -> Iterator[None]:
 
 
 def with_send_span(to: str) -> Callable[[Publish], Publish]:
-    """Give a method of the client a span. `to` names its first argument: `stream` or `subject`."""
+    """Decorate a publish method with a `send` span. `to` names its first argument: `stream` or `subject`."""
 
     def decorate(publish: Publish) -> Publish:
         @functools.wraps(publish)
@@ -106,13 +106,13 @@ def with_send_span(to: str) -> Callable[[Publish], Publish]:
 
 
 def in_callers_trace(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Let a coroutine function that a task of another thread runs continue the trace of this thread."""
+    """Wrap a coroutine function so that it continues this thread's trace when another thread runs it."""
     contexts = sys.modules.get("opentelemetry.context")
     if contexts is None or not hasattr(contexts, "attach") or not (current := contexts.get_current()):
         return function
 
     async def continued(*args: P.args, **kwargs: P.kwargs) -> T:
-        contexts.attach(current)  # it ends with the task
+        contexts.attach(current)  # no detach is needed, as the context ends with the task
         return await function(*args, **kwargs)
 
     return continued

@@ -1,16 +1,18 @@
-"""Tasks that do not belong to the task that has started them.
+"""Background tasks whose lifetime is independent of the task that started them.
 
-A task group must be entered and left by the same task. Fixtures of tests and lifespans of web applications
-enter a block in one task and leave it in another. So the tasks of a client run in a group that has a task of
-its own.
+A task group must be entered and exited by the same task, but test fixtures and the lifespan handlers of
+web applications enter a block in one task and exit it in another. The client's task group therefore
+runs in a dedicated task.
 
 Invariants:
-- When `Background` or a `Job` is left, its tasks have ended. The owner of a `DetachedTask` has to end it.
-- An unexpected exception of a task is raised where its block is left. It never ends other programs' tasks.
-- Only the event loop that has opened the client can use it. Another one would wait for ever.
-- Ctrl-C is for the tasks of the program. With Trio it would otherwise be raised in whatever runs just then.
+- When a `BackgroundTaskGroup` or `ScopedTask` block exits, its tasks have finished. A `DetachedTask` must be
+  cancelled by its owner.
+- An unexpected exception in a task is raised when its block exits. It never cancels the application's tasks.
+- Only the event loop that opened the client can use it. Another loop would wait forever.
+- KeyboardInterrupt goes to the application's tasks. Trio would otherwise raise it in whichever
+  task is running.
 
-This is the only module of the client that knows the event loops: anyio cannot start a task without a group.
+This module calls Trio and asyncio directly, because anyio cannot start a task outside a task group.
 """
 
 from __future__ import annotations
@@ -30,11 +32,11 @@ import sniffio
 from liftbridge.client.errors import ClientClosedError
 
 
-class Background:
-    """A group of tasks that any task may open and close: `async with Background() as tasks`.
+class BackgroundTaskGroup:
+    """A task group that one task may enter and another may exit.
 
     Attributes:
-        now: the `current_clock` of its event loop.
+        now: Returns the current time of the group's event loop.
     """
 
     def __init__(self) -> None:
@@ -46,7 +48,7 @@ class Background:
         self._loop: object = None
         self.now = current_clock()
 
-    async def __aenter__(self) -> Background:
+    async def __aenter__(self) -> BackgroundTaskGroup:
         self._loop = _running_loop()
         self._task = _start(self._run)
         with anyio.CancelScope(shield=True):
@@ -55,7 +57,7 @@ class Background:
 
     async def __aexit__(self, *_: object) -> None:
         assert self._group is not None
-        if self._closed.is_set():  # with its event loop, and this may be another one
+        if self._closed.is_set():  # it ended with its event loop, and the caller may run in another one
             return
         self.check_loop()
         self._group.cancel_scope.cancel()
@@ -65,7 +67,7 @@ class Background:
             raise self._failure
 
     def check_loop(self) -> None:
-        """Raise ClientClosedError in another event loop than that of the block."""
+        """Raise ClientClosedError if called from another event loop than the one that entered the block."""
         if _running_loop() is not self._loop:
             raise ClientClosedError(
                 "this client belongs to another event loop, which may be in another thread or have ended: "
@@ -73,9 +75,9 @@ class Background:
             )
 
     def start_soon(self, work: Callable[..., Coroutine[Any, Any, Any]], *args: object) -> None:
-        """Start a task that ends with the block. Raises ClientClosedError behind it."""
+        """Start a task that is cancelled when the block exits. Raises ClientClosedError after the exit."""
         if self._group is None or self._group.cancel_scope.cancel_called:
-            raise ClientClosedError("the client is closed: use it inside of its `async with` block")
+            raise ClientClosedError("the client is closed: use it inside its `async with` block")
         self._group.start_soon(protected(work), *args)
 
     async def _run(self) -> None:
@@ -83,23 +85,23 @@ class Background:
             async with anyio.create_task_group() as self._group:
                 self._opened.set()
                 await anyio.sleep_forever()
-        except Exception as error:  # raised again where the block is left
+        except Exception as error:  # re-raised when the block exits
             self._failure = error
         finally:
             self._closed.set()
 
 
-class Job:
-    """One task of a `Background` that ends earlier: `async with Job(tasks, work)`."""
+class ScopedTask:
+    """A task in a `BackgroundTaskGroup` that runs only for the duration of an `async with` block."""
 
-    def __init__(self, tasks: Background, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def __init__(self, tasks: BackgroundTaskGroup, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._tasks = tasks
         self._work = work
         self._scope = anyio.CancelScope()
         self._ended = anyio.Event()
         self._failure: Exception | None = None
 
-    async def __aenter__(self) -> Job:
+    async def __aenter__(self) -> ScopedTask:
         self._tasks.start_soon(self._run)
         return self
 
@@ -114,17 +116,17 @@ class Job:
         try:
             with self._scope:
                 await self._work()
-        except Exception as error:  # raised again where the block is left
+        except Exception as error:  # re-raised when the block exits
             self._failure = error
         finally:
             self._ended.set()
 
 
 class DetachedTask:
-    """A task outside of all cancel scopes, which is cancelled as is usual in its event loop.
+    """A task outside all cancel scopes, which is cancelled in the native way of its event loop.
 
-    A cancel scope of anyio cancels every `await` within it, also those in `finally` blocks. Code that is
-    written for asyncio expects a single CancelledError. `work` may raise nothing but that cancellation.
+    An anyio cancel scope cancels every `await` inside it, even in `finally` blocks, whereas code written for
+    asyncio expects a single CancelledError. `work` must raise nothing except that cancellation.
     """
 
     def __init__(self, work: Callable[[], Coroutine[Any, Any, None]], on_end: Callable[[], None]) -> None:
@@ -148,10 +150,10 @@ class DetachedTask:
 
 
 def cancels_current_task(error: BaseException) -> bool:
-    """Whether an exception is a cancellation of the running task.
+    """Return whether an exception is a cancellation of the running task.
 
-    On asyncio, a task that awaits another, cancelled task also gets CancelledError. Python 3.10 cannot tell
-    these apart.
+    On asyncio, a task also gets CancelledError when it awaits another task that was cancelled. Python 3.10
+    cannot distinguish the two cases.
     """
     trio, asyncio = sys.modules.get("trio"), sys.modules.get("asyncio")
     if asyncio is None or not isinstance(error, asyncio.CancelledError):
@@ -164,12 +166,12 @@ def cancels_current_task(error: BaseException) -> bool:
 
 
 def protected(work: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Coroutine[Any, Any, Any]]:
-    """Return a function for a task in which Ctrl-C raises nothing.
+    """Wrap a task's function so that Trio does not raise KeyboardInterrupt in it.
 
-    Each task of the client needs it, because a task does not inherit it.
+    Every task of the client needs this, because tasks do not inherit the protection.
     """
     if sniffio.current_async_library() != "trio":
-        return work  # there it is raised in the event loop
+        return work  # asyncio raises KeyboardInterrupt in the event loop
     import trio
 
     @trio.lowlevel.enable_ki_protection
@@ -179,15 +181,15 @@ def protected(work: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Co
     return run
 
 
-def for_signals(function: Callable[[], object]) -> Callable[[], object]:
-    """Return a function for signal handlers. It has the running event loop call this one."""
+def threadsafe_callback(function: Callable[[], object]) -> Callable[[], object]:
+    """Return a callback, safe in signal handlers and threads, that runs `function` in this event loop."""
     loop: Any = _running_loop()
     is_trio = sniffio.current_async_library() == "trio"
     return partial(loop.run_sync_soon if is_trio else loop.call_soon_threadsafe, function)
 
 
 def current_clock() -> Callable[[], float]:
-    """Return `anyio.current_time` for the running event loop. It is faster, and works outside of tasks."""
+    """Return a faster equivalent of `anyio.current_time` that also works outside tasks."""
     if sniffio.current_async_library() == "trio":
         import trio
 
@@ -198,10 +200,11 @@ def current_clock() -> Callable[[], float]:
 
 
 async def call_when_readable(watched: socket.socket, callback: Callable[[], None]) -> None:
-    """Call a function whenever a socket is readable, until cancelled. It may run outside of a task.
+    """Call `callback` whenever a socket is readable, until cancelled. It may be called outside a task.
 
-    On asyncio, each wait of anyio registers the socket anew and wakes a task, which a callback saves. The
-    default loop of Windows has no such callbacks, and those of trio-asyncio cannot use their loop.
+    On asyncio, a reader callback is cheaper than anyio, which registers the socket and wakes a
+    task for each wait. The default loop on Windows has no reader callbacks, and those of
+    trio-asyncio cannot use their loop.
     """
     loop: Any = _running_loop()
     if type(loop).__module__.partition(".")[0] in ("asyncio", "uvloop"):
@@ -217,7 +220,7 @@ async def call_when_readable(watched: socket.socket, callback: Callable[[], None
 
 
 def _running_loop() -> object:
-    """What is the same object as long as the same event loop runs."""
+    """Return an object that identifies the running event loop."""
     if sniffio.current_async_library() == "trio":
         import trio
 
@@ -228,7 +231,7 @@ def _running_loop() -> object:
 
 
 def _start(work: Callable[[], Coroutine[Any, Any, None]]) -> object:
-    """Start a task that belongs to the event loop. Only the library that runs it is imported."""
+    """Start a task that belongs to the event loop, importing only the async library in use."""
     if sniffio.current_async_library() == "trio":
         import trio
 
@@ -236,15 +239,3 @@ def _start(work: Callable[[], Coroutine[Any, Any, None]]) -> object:
     import asyncio
 
     return asyncio.ensure_future(work())
-
-
-__all__ = [
-    "Background",
-    "DetachedTask",
-    "Job",
-    "call_when_readable",
-    "cancels_current_task",
-    "current_clock",
-    "for_signals",
-    "protected",
-]

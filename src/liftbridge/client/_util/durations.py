@@ -1,8 +1,8 @@
-"""Checks arguments that are durations, so that a number in the wrong unit does no harm.
+"""Validation of duration arguments, so that a number in the wrong unit does no harm.
 
-The settings of streams are declared as `timedelta`. A bare number there has always counted milliseconds, as
-in the API, but its author usually means seconds, and a retention time that is a thousand times too short
-empties a stream. Such a number has the lower bound that it has in the configuration file.
+Stream settings are declared as `timedelta`. A bare number is accepted as milliseconds, as in the gRPC API,
+but callers usually mean seconds, and a retention time that is a thousand times too short empties a stream. A
+bare number therefore has the same lower bound as in the configuration file.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ logger = logging.getLogger("liftbridge.client")
 
 
 def milliseconds_of(name: str, duration: object) -> int:
-    """Convert a `timedelta`, rounding up because 0 would mean no limit. Raises TypeError for all else."""
+    """Convert a `timedelta`, rounding up because 0 would mean no limit. Raises TypeError for other types."""
     if not isinstance(duration, timedelta):
         seconds = duration if isinstance(duration, (int, float)) else "..."
         raise TypeError(f"{name} is a timedelta, not {duration!r}: write timedelta(seconds={seconds})")
@@ -28,16 +28,16 @@ def milliseconds_of(name: str, duration: object) -> int:
 
 
 def setting_milliseconds(setting: Setting, duration: object) -> int:
-    """Convert the value of a setting, which may be a whole number of milliseconds.
+    """Convert a duration setting, given as a `timedelta` or as an integer of milliseconds.
 
     Raises:
-        ValueError: the number is implausibly small.
-        TypeError: it is neither a `timedelta` nor a whole number.
+        ValueError: The integer is implausibly small.
+        TypeError: The value has another type.
     """
     if not isinstance(duration, SupportsIndex):
         return milliseconds_of(setting.name, duration)
     number = operator.index(duration)
-    if number <= 0:  # "no limit" in any unit, or refused by the server
+    if number <= 0:  # the unit is irrelevant: it means no limit, or the server rejects it
         return number
     if number * MILLISECOND < setting.shortest:
         raise ValueError(f"{_meaning(setting.name, number)}, too short to be meant; {_advice(number)}")

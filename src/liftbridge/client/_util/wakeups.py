@@ -1,6 +1,6 @@
-"""Wakes tasks that wait for a condition, again and again.
+"""A reusable event for tasks that wait for a condition.
 
-An event of anyio is set once. Whoever replaces it must not leave those behind who wait for the old one.
+An anyio event can be set only once, and replacing it carelessly would strand the tasks that wait on it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import anyio
 
 
 class Wakeup:
-    """`while not condition: await wakeup.wait()`, and `wake` when the condition may have changed."""
+    """A reusable event. Waiters loop over `wait` until their condition holds; others call `wake`."""
 
     __slots__ = ("_event",)
 
@@ -17,7 +17,7 @@ class Wakeup:
         self._event = anyio.Event()
 
     def wake(self) -> None:
-        """Wake all tasks that wait now."""
+        """Wake all tasks that are currently waiting."""
         if not self._event.is_set():
             self._event.set()
 

@@ -1,12 +1,12 @@
-"""Publishes one message and waits for its ack, and translates the answers of servers that refuse a message.
+"""Publishing of a single message, and translation of the server's rejections into exceptions.
 
-A message without an ack may be stored or not. With a number (`numbering.py`), it is sent again and stored
-once. Servers of earlier versions do not know numbers. Then the client does not guess: it raises
-`UnknownOutcomeError`. If the caller prefers a duplicate to a loss (`at_least_once`), it sends the message
-again. A message that has certainly not reached a server is always sent again.
+A message without an ack may or may not be stored. If it has a sequence number (`producers.py`), it is resent
+and the server stores it only once. Older servers do not support sequence numbers, so the client raises
+`UnknownOutcomeError`, unless the caller prefers a duplicate to a loss (`at_least_once`). A message that
+certainly never reached a server is always resent.
 
-The first attempt of a numbered message goes to the leader if there is a connection to it (`leaders.py`). All
-others go to any server.
+The first attempt of a numbered message goes to the partition leader if a connection to it is open. All other
+attempts go to any server.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from collections.abc import Callable
 import anyio
 
 from liftbridge.client._connections.connection import Connection
-from liftbridge.client._connections.routing import Pauses, Router
-from liftbridge.client._publish.numbering import is_forgotten
+from liftbridge.client._connections.retries import RetryBudget
+from liftbridge.client._connections.routing import Router
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client.errors import (
     AckTimeoutError,
@@ -36,7 +36,7 @@ from liftbridge.client.values import Ack, AckPolicy, ack_of
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import reason_in_text
 
-_MARGIN = 0.2  # seconds in which a server can still say why there is no ack
+_SERVER_TIMEOUT_MARGIN = 0.2  # seconds reserved for the server to report why there is no ack
 
 
 async def choose_partition(
@@ -47,11 +47,11 @@ async def choose_partition(
     partition: int | None,
     partitioner: Partitioner | None,
 ) -> int:
-    """The partition a message goes to: the one that is named, else the partitioner's, else 0.
+    """Return `partition` if it is given, otherwise the partitioner's choice, otherwise 0.
 
     Raises:
-        NotFoundError: there is no such stream.
-        ValueError: the partitioner chooses one that does not exist.
+        NotFoundError: The stream does not exist.
+        ValueError: The partitioner chose a partition that does not exist.
     """
     if partition is not None:
         return partition
@@ -63,7 +63,7 @@ async def choose_partition(
 
 def check_partition(partition: int, count: int) -> int:
     if not 0 <= partition < count:
-        raise ValueError(f"the partitioner chose {partition}; there are {count} partitions, from 0")
+        raise ValueError(f"the partitioner chose {partition}; there are {count} partitions, numbered from 0")
     return partition
 
 
@@ -81,26 +81,20 @@ async def publish_one(
     sent: bool = False,
     stream: str | None = None,
 ) -> Ack | None:
-    """Publish a message and wait for its ack.
+    """Publish a message and wait for its ack. Raises the errors of `Client.publish`.
 
     Args:
-        router: finds the server.
-        request: the serialized PublishRequest.
-        policy, partition: those of the request.
-        timeout: for the ack, in seconds.
-        retry_timeout: for all attempts.
-        pause: before the second attempt.
-        at_least_once: send it again when no ack came, at the risk of duplicates.
-        fields: returns what to add to the request at a time, so that it can be sent again without that
-            risk. None if the servers do not know numbers.
-        sent: whether it was sent before, and may be stored.
-        stream: that of the request, to find its leader.
-
-    Raises:
-        RpcError: as told by `Client.publish`.
+        request: The serialized PublishRequest. `policy`, `partition` and `stream` repeat its fields.
+        timeout: Seconds to wait for the ack in each attempt.
+        retry_timeout: Seconds for all attempts together.
+        pause: The delay before the first retry.
+        at_least_once: Resend an unacknowledged message even if that risks a duplicate.
+        fields: Given the current time, returns the sequence number fields to append to the request. None if
+            the servers do not support sequence numbers.
+        sent: Whether the message was sent before and may already be stored.
     """
     began, left = router.tasks.now(), retry_timeout
-    pauses = Pauses(retry_timeout, pause, began)
+    retries = RetryBudget(retry_timeout, pause, began)
     leader = None
     if stream is not None and policy is AckPolicy.NONE:
         router.leaders.avoid(stream)
@@ -108,39 +102,39 @@ async def publish_one(
         leader = router.leaders.connection(stream, partition)
     while True:
         numbered = request if fields is None else request + fields(began)
-        connection = leader or router.connection_at_hand()
+        connection = leader or router.connection_if_open()
         try:
             if connection is None:
                 with anyio.fail_after(left):
                     connection = await router.any_connection()
-                began, left = anyio.current_time(), pauses.left
+                began, left = anyio.current_time(), retries.left
             attempt_timeout = min(timeout, left)
-            margin = min(_MARGIN, attempt_timeout / 10)
-            answer = await connection.unary("Publish", numbered, attempt_timeout, margin=margin)
-            return _acknowledged(api_pb2.PublishResponse.FromString(answer), policy, partition)
+            margin = min(_SERVER_TIMEOUT_MARGIN, attempt_timeout / 10)
+            response = await connection.unary("Publish", numbered, attempt_timeout, margin=margin)
+            return _acknowledged(api_pb2.PublishResponse.FromString(response), policy, partition)
         except TlsError:
             raise
         except RpcError as error:
-            sent = sent or (connection is not None and error.may_have_run and not passes_soon(error))
+            sent = sent or (
+                connection is not None and error.may_have_run and error.reason != Reason.PUBLISH_AGAIN
+            )
             failure: RpcError = error
         except TimeoutError:
             failure = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "no server answered in time")
-        again = _may_be_sent_again(
-            failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None
-        )
+        retry = _may_resend(failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None)
         silent = _retire_if_silent(connection, failure, began)
-        if leader is not None and again:
+        if leader is not None and retry:
             router.leader_failed(leader)
         elif silent or failure.code is StatusCode.UNAVAILABLE:
             router.prefer_another()
         leader = None
-        if not again or not await pauses.wait():
+        if not retry or not await retries.wait():
             raise _publish_error(failure, sent=sent) from failure
-        began, left = anyio.current_time(), pauses.left
+        began, left = anyio.current_time(), retries.left
 
 
 def _retire_if_silent(connection: Connection | None, failure: RpcError, began: float) -> bool:
-    """Let the next attempt have a new connection if this one has brought nothing in all its time."""
+    """Retire a connection that received nothing during a timed-out attempt, and return whether it did."""
     if connection is None or failure.code is not StatusCode.DEADLINE_EXCEEDED:
         return False
     silent = connection.is_silent_since(began)
@@ -157,39 +151,46 @@ def _acknowledged(response: api_pb2.PublishResponse, policy: AckPolicy, partitio
     return ack_of(response.ack, partition)
 
 
-def _may_be_sent_again(error: RpcError, *, sent: bool, at_least_once: bool, numbered: bool) -> bool:
-    if is_forgotten(error):
+def _may_resend(error: RpcError, *, sent: bool, at_least_once: bool, numbered: bool) -> bool:
+    if error.reason == Reason.PRODUCER_FORGOTTEN:
         return False
-    if error.code is StatusCode.UNAVAILABLE or passes_soon(error):
+    if error.code is StatusCode.UNAVAILABLE or error.reason == Reason.PUBLISH_AGAIN:
         return at_least_once or numbered or not sent
-    if numbered and (error.code is StatusCode.DEADLINE_EXCEEDED or is_unknown(error) or lacks_nats(error)):
+    if numbered and (
+        error.code is StatusCode.DEADLINE_EXCEEDED
+        or is_outcome_unknown(error)
+        or error.reason == Reason.NATS_UNAVAILABLE
+    ):
         return True
     if not at_least_once or isinstance(error, UnknownOutcomeError):
         return at_least_once
-    if is_too_large(error):
+    if error.reason == Reason.MESSAGE_TOO_LARGE:
         return False
-    # UNKNOWN is what servers say when NATS is lost or a partition cannot store now; a wrong offset is the
-    # exception.
+    # Servers return UNKNOWN for temporary failures, such as a lost NATS connection or a partition that cannot
+    # store, but also for an incorrect offset, which is final.
     return error.code is StatusCode.DEADLINE_EXCEEDED or (
         error.code is StatusCode.UNKNOWN and error.reason != Reason.INCORRECT_OFFSET
     )
 
 
 def _publish_error(error: RpcError, *, sent: bool) -> RpcError:
-    """What the end of a publish means for its caller."""
+    """Convert the error of the last attempt into the exception that the caller of `publish` gets."""
     if isinstance(error, UnknownOutcomeError):
         return error
-    if is_unknown(error) and error.code is not StatusCode.DEADLINE_EXCEEDED:
+    if is_outcome_unknown(error) and error.code is not StatusCode.DEADLINE_EXCEEDED:
         return UnknownOutcomeError(error.code, error.message, may_have_run=True, reason=error.reason)
     if error.code is StatusCode.DEADLINE_EXCEEDED and sent:
         return AckTimeoutError(error.code, f"no ack came in time: {error.message}", may_have_run=True)
-    if sent and (error.code in (StatusCode.UNAVAILABLE, StatusCode.CANCELLED) or lacks_nats(error)):
+    if sent and (
+        error.code in (StatusCode.UNAVAILABLE, StatusCode.CANCELLED)
+        or error.reason == Reason.NATS_UNAVAILABLE
+    ):
         return lost_ack(error)
     if error.code is StatusCode.FAILED_PRECONDITION:
         return PartitionReadonlyError(error.code, error.message, reason=error.reason)
     if error.reason == Reason.INCORRECT_OFFSET:
         return IncorrectOffsetError(error.code, error.message, reason=error.reason)
-    if is_too_large(error):
+    if error.reason == Reason.MESSAGE_TOO_LARGE:
         return MessageTooLargeError(error.code, error.message, reason=error.reason)
     if error.code is StatusCode.UNKNOWN:
         return PublishError(error.code, error.message, reason=error.reason)
@@ -197,33 +198,18 @@ def _publish_error(error: RpcError, *, sent: bool) -> RpcError:
 
 
 def lost_ack(error: RpcError) -> UnknownOutcomeError:
-    """The error of a message that was sent before this error ended its call."""
+    """Return the error for a message that was already sent when `error` ended its call."""
     text = f"the message was sent, but its ack was lost: {error.message}"
     return UnknownOutcomeError(error.code, text, may_have_run=True)
 
 
-def passes_soon(error: RpcError) -> bool:
-    """Whether a server has refused a message and stored nothing, for a cause that passes soon."""
-    return error.reason == Reason.PUBLISH_AGAIN
-
-
-def is_unknown(error: RpcError) -> bool:
-    """Whether a server says that nobody knows whether a message was stored."""
+def is_outcome_unknown(error: RpcError) -> bool:
+    """Return whether the server reports that the message may or may not have been stored."""
     return error.reason in (Reason.OUTCOME_UNKNOWN, Reason.PRODUCER_FORGOTTEN)
 
 
-def lacks_nats(error: RpcError) -> bool:
-    """Whether a server has not taken a message because it has no connection to NATS."""
-    return error.reason == Reason.NATS_UNAVAILABLE
-
-
-def is_too_large(error: RpcError) -> bool:
-    """Whether a server refuses a message for its size: as a request, for NATS, or for the replicas."""
-    return error.reason == Reason.MESSAGE_TOO_LARGE
-
-
 def refusal_of(ack: api_pb2.Ack) -> RpcError:
-    """The error of a message that got this negative ack."""
+    """Return the exception for a negative ack."""
     if ack.ackError == api_pb2.Ack.INCORRECT_OFFSET:
         return IncorrectOffsetError(StatusCode.UNKNOWN, "incorrect expected offset")
     if ack.ackError == api_pb2.Ack.TOO_LARGE:

@@ -1,7 +1,4 @@
-"""The compiled part of tables, which the distribution liftbridge-client does not have.
-
-Tests: tests/system/packaging/test_client_distribution.py.
-"""
+"""Imports of the compiled table code, with a helpful error for liftbridge-client, which lacks it."""
 
 try:
     from liftbridge.native._table import FilterRules, Rows, Span, close_streams, stream_capsule

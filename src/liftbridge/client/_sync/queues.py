@@ -1,7 +1,7 @@
-"""Jobs, queues and `work` for `liftbridge.client.sync`.
+"""The synchronous `Job`, `Queue` and `work`.
 
-The client's thread keeps the leases, so a handler may block as it likes. With a concurrency of 1 the handler
-runs in the thread of the caller, where connections to databases and signals work as in any script.
+The client's background thread extends the leases, so a handler may block freely. With a concurrency of 1, the
+handler runs in the caller's thread, where database connections and signals work as in any script.
 """
 
 from __future__ import annotations
@@ -16,55 +16,56 @@ from datetime import timedelta
 from typing import Any
 
 from liftbridge.client._queues import jobs, methods
-from liftbridge.client._queues.holdings import Delivery
-from liftbridge.client._queues.intake import Intake
+from liftbridge.client._queues.holdings import JobDelivery
+from liftbridge.client._queues.intake import JobIntake
 from liftbridge.client._queues.outcomes import is_shutdown
 from liftbridge.client._queues.runners import NEEDS_ASYNC, ThreadRunner
 from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._queues.working import Supervisor
-from liftbridge.client._sync.loop import EventLoop, Held
-from liftbridge.client._util.background import Background
+from liftbridge.client._queues.supervisor import HandlerSupervisor
+from liftbridge.client._sync.loop import BackgroundLoop, HeldContext
+from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError
 
 
 class Job(jobs.JobFields):
-    """A message that this worker has to handle, as `liftbridge.client.Job` tells. Any thread may use it."""
+    """The synchronous form of `liftbridge.client.Job`. Any thread may use it."""
 
     __slots__ = ("_loop", "_original")
 
-    def __init__(self, loop: EventLoop, intake: Intake, delivery: Delivery) -> None:
+    def __init__(self, loop: BackgroundLoop, intake: JobIntake, delivery: JobDelivery) -> None:
         self._loop = loop
         self._delivery = delivery
         self._original = jobs.Job(intake, delivery)
 
     def done(self) -> None:
-        """Confirm the job. When this returns, no worker of the group gets it again."""
+        """Acknowledge the job. Once this returns, no worker of the group receives it again."""
         self._loop.run(self._original.done)
 
     def retry(self, reason: str = "", *, after: float | timedelta | None = None) -> None:
-        """Let the job come again later: `after` so many seconds, or after a delay that doubles each time."""
+        """Fail the job, so that it is redelivered in `after` seconds, or by default
+        with exponential backoff."""
         self._loop.run(self._original.retry, reason, after=after)
 
     def reject(self, reason: str = "") -> None:
-        """Make a dead letter of the job at once, because it can never succeed."""
+        """Turn the job into a dead letter immediately, because it can never succeed."""
         self._loop.run(self._original.reject, reason)
 
 
 Handler = Callable[[Job], object]
-"""Does a job. Returning confirms it, and after an exception it comes again."""
+"""A function that processes a job. Returning acknowledges the job, and an exception fails it."""
 
 
 class Queue:
-    """The jobs that this worker gets; made by `Client.queue`. Any number of threads may iterate it.
+    """An iterator over this worker's jobs, created by `Client.queue`. Many threads may iterate it.
 
-    Use it as `with client.queue(...) as jobs: for job in jobs: ...`.
+    Use it as `with client.queue(...) as jobs`, and iterate with `for`.
     """
 
-    _intake: Intake
+    _intake: JobIntake
 
-    def __init__(self, loop: EventLoop, block: AbstractAsyncContextManager[methods.Queue, Any]) -> None:
+    def __init__(self, loop: BackgroundLoop, block: AbstractAsyncContextManager[methods.Queue, Any]) -> None:
         self._loop = loop
-        self._held = Held(loop, block)
+        self._held = HeldContext(loop, block)
 
     def __enter__(self) -> Queue:
         self._intake = self._held.open()._intake
@@ -72,7 +73,7 @@ class Queue:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._loop.forked:
-            with suppress(ClientClosedError):  # then it has ended, too
+            with suppress(ClientClosedError):  # closing the client has already stopped the worker
                 self._loop.call(
                     self._intake.abandon, error, is_shutdown=error is not None and is_shutdown(error)
                 )
@@ -92,21 +93,27 @@ class Queue:
         return Job(self._loop, self._intake, delivery)
 
     def stop(self) -> None:
-        """End the iteration. Started jobs can still be finished inside the block, or are given back."""
+        """End the iteration. Started jobs can still be finished inside the block; the rest are released."""
         self._loop.call(self._intake.stop)
 
 
 def work(
-    jobs: Queue, handler: Handler, tasks: Background, *, concurrency: int, grace: float, timeout: float | None
+    jobs: Queue,
+    handler: Handler,
+    tasks: BackgroundTaskGroup,
+    *,
+    concurrency: int,
+    grace: float,
+    timeout: float | None,
 ) -> None:
-    """Call a handler for each job until SIGTERM or Ctrl-C. Raises the error that has ended the worker."""
+    """Call a handler for each job until SIGTERM or Ctrl-C. Raises the error that stopped the worker."""
     methods.check_handler(handler, concurrency, grace, timeout)
     if inspect.iscoroutinefunction(handler):
         raise TypeError(NEEDS_ASYNC)
     with SIGTERM.caught(), jobs:
         loop, intake = jobs._loop, jobs._intake
         intake.timeout = timeout or math.inf
-        for_caller = _CallerThread(loop, intake)
+        for_caller = _CallerThreadExecutor(loop, intake)
 
         def start_runner() -> ThreadRunner:
             runner = ThreadRunner(loop, intake, lambda job: handler(Job(loop, intake, job)))
@@ -116,7 +123,7 @@ def work(
                 threading.Thread(target=runner.run, name="job", daemon=True).start()
             return runner
 
-        supervisor = loop.call(Supervisor, intake, start_runner, concurrency, grace)
+        supervisor = loop.call(HandlerSupervisor, intake, start_runner, concurrency, grace)
         if concurrency == 1:
             for_caller.run(supervisor, tasks)
         else:
@@ -125,10 +132,10 @@ def work(
         raise supervisor.failure
 
 
-class _CallerThread:
-    """Executes runners in the thread that has called `work`, with their supervisor in the event loop."""
+class _CallerThreadExecutor:
+    """An executor of runners in the thread that called `work`. Their supervisor runs in the event loop."""
 
-    def __init__(self, loop: EventLoop, intake: Intake) -> None:
+    def __init__(self, loop: BackgroundLoop, intake: JobIntake) -> None:
         self._loop = loop
         self._intake = intake
         self._submitted: queue.Queue[ThreadRunner | None] = queue.Queue()
@@ -138,7 +145,7 @@ class _CallerThread:
         self._newest = runner
         self._submitted.put(runner)
 
-    def run(self, supervisor: Supervisor, tasks: Background) -> None:
+    def run(self, supervisor: HandlerSupervisor, tasks: BackgroundTaskGroup) -> None:
         finished = threading.Event()
 
         async def supervise() -> None:
@@ -158,7 +165,8 @@ class _CallerThread:
                 finished.wait()
 
     def _stop(self) -> None:
-        """After Ctrl-C, the supervisor must not wait for a runner that will never be executed."""
+        """Stop the worker, and keep the supervisor from waiting for a runner that Ctrl-C
+        kept from starting."""
         self._intake.stop()
         if self._newest is not None:
             self._newest.ended.set()

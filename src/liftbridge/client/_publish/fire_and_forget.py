@@ -1,14 +1,14 @@
-"""Messages that a publisher has sent without asking for acks, in case they are refused or their call breaks.
+"""Tracking of messages published with `AckPolicy.NONE`, in case they are rejected or their call breaks.
 
-Such a message counts as done when it is sent. But servers answer refused ones all the same. When the token of
-a call has expired, they refuse everything that follows, and the publisher sends that again with a new token.
-Messages that cannot be sent again are lost, and a warning says so. So does one when a call breaks: only the
-orderly end of a call confirms that the server has read its messages.
+Such a message counts as done once it is sent, but servers still report rejections. When a call's token
+expires, they reject all later messages, and the publisher resends those with a fresh token. Messages that
+cannot be resent are lost, which is logged as a warning. A broken call is logged too, because only a clean end
+confirms that the server has read its messages.
 
 Invariants:
-- At most `_REMEMBERED_BYTES` are kept, and nothing for a client whose token cannot change.
-- Refused messages are sent again at most once in `_RENEWAL_PAUSE`. So a client without the right to publish
-  does not go on asking for tokens.
+- At most `_MAX_RETAINED_BYTES` are retained, and nothing if the client's token cannot change.
+- Rejected messages are resent at most once per `_MIN_RENEWAL_INTERVAL`, so that a client without permission
+  to publish does not keep fetching tokens.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ import anyio
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client.errors import PermissionDeniedError, RpcError
 
-_REMEMBERED_BYTES = 4 << 20  # what a server may not have read yet
-_RENEWAL_PAUSE = 10.0  # seconds
-_WARNING_PAUSE = 10.0
+_MAX_RETAINED_BYTES = 4 << 20  # the most that a server may not have read yet
+_MIN_RENEWAL_INTERVAL = 10.0  # seconds
+_MIN_WARNING_INTERVAL = 10.0
 
 logger = logging.getLogger("liftbridge.client")
 
 
-class Unacked:
-    """The newest messages of a publisher without acks."""
+class FireAndForgetTracker:
+    """The recent messages of a publisher with `AckPolicy.NONE`, and the count of those possibly lost."""
 
     def __init__(self, stream: str) -> None:
         self._stream = stream
@@ -47,11 +47,11 @@ class Unacked:
         self.unconfirmed += count
 
     def confirm(self) -> None:
-        """The server has read all messages of the call, and has ended it."""
+        """Record that the server has read all messages of the call and ended it cleanly."""
         self.unconfirmed = 0
 
     def call_broke(self, cause: str) -> None:
-        """Warn of the messages of a call that has ended without a confirmation."""
+        """Warn that the messages of a call that ended without confirmation may be lost."""
         if self.unconfirmed:
             logger.warning(
                 "publisher of stream %r: the call broke, so some of the last %d messages without acks may be "
@@ -64,37 +64,34 @@ class Unacked:
         self.unconfirmed = 0
 
     def remember(self, future: PublishFuture) -> None:
-        """Keep a message that is about to be sent."""
+        """Retain a message that is about to be sent, in case it must be resent."""
         self._sent[future.correlation_id] = future.frame, future.partition
         self._bytes += future.bytes
-        while self._bytes > _REMEMBERED_BYTES:
+        while self._bytes > _MAX_RETAINED_BYTES:
             _, (frame, _) = self._sent.popitem(last=False)
             self._bytes -= len(frame)
 
     def forget_all(self) -> None:
-        """Another call begins, and nobody answers the messages of the last one any more."""
+        """Drop the retained messages, because their call has ended and no rejection can arrive any more."""
         self._sent.clear()
         self._bytes = 0
 
     def refused(self, correlation_id: str, error: RpcError, *, renewing: bool) -> PublishFuture | None:
-        """Return a refused message that is to be sent again with a new token, None if it is lost.
+        """Handle a rejection. Return the message if it should be resent with a fresh token, or None if lost.
 
-        Args:
-            correlation_id: of the message.
-            error: why the server refuses it.
-            renewing: whether the call is to end for a new token already.
+        `renewing` says whether the call is already ending in order to renew its token.
         """
         frame, partition = self._sent.pop(correlation_id, (b"", 0))
         self._bytes -= len(frame)
         self.unconfirmed = max(0, self.unconfirmed - 1)
         now = anyio.current_time()
-        due = renewing or now >= self._renewed + _RENEWAL_PAUSE
+        due = renewing or now >= self._renewed + _MIN_RENEWAL_INTERVAL
         if frame and due and isinstance(error, PermissionDeniedError):
             self._renewed = now
             return PublishFuture(correlation_id, frame, partition)
         self._lost += 1
         self.maybe_lost += 1
-        if now >= self._warned + _WARNING_PAUSE:
+        if now >= self._warned + _MIN_WARNING_INTERVAL:
             logger.warning(
                 "publisher of stream %r: messages without acks were refused and are lost, %d since the last "
                 "warning: %s",

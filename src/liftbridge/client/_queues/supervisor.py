@@ -1,12 +1,12 @@
-"""Supervises the handlers of `work` for both clients: their timeout, and the grace period at shutdown.
+"""Supervision of the handlers of `work` in both clients: the job timeout, and the grace period at shutdown.
 
-A runner is a task or a thread that calls the handler for one job after another (`runners.py`). It does not
-belong to the caller of `work`, so cancelling `work` does not reach a handler before the grace period is over.
+A runner is a task or thread that calls the handler for one job after another (`runners.py`). It is not a
+child of the task that called `work`, so cancelling `work` reaches a handler only after the grace period.
 
 Invariants:
-- Each job that a handler was called for is confirmed, fails, or is released by an orderly shutdown.
-- The job of an interrupted handler gets its result from the supervisor, after the handler has cleaned up.
-  So the next delivery does not overlap with the cleanup, and swallowing the interruption confirms nothing.
+- Every job that was passed to a handler is acknowledged, failed, or released by a graceful shutdown.
+- The supervisor sets the result of an interrupted handler's job, after the handler has cleaned up. The next
+  delivery therefore does not overlap with the cleanup, and swallowing the interruption does not ack the job.
 - An interrupted runner takes no further job. A new one replaces it, even if it cannot be stopped.
 """
 
@@ -19,43 +19,42 @@ from time import monotonic
 import anyio
 
 from liftbridge.client._queues import outcomes
-from liftbridge.client._queues.intake import Intake
-from liftbridge.client._queues.runners import Runner
+from liftbridge.client._queues.intake import JobIntake
+from liftbridge.client._queues.runners import HandlerRunner
 from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._util.background import Background, protected
-from liftbridge.client._util.background import Job as Task
+from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask, protected
 
 logger = logging.getLogger("liftbridge.client")
 
-# After the time for cleanup, a handler is interrupted a few more times, for nested `finally` blocks.
+# Seconds to wait after each further interruption, which nested `finally` blocks may need.
 _FURTHER_INTERRUPTIONS = (0.1, 0.1, 0.1)
-_MAX_STUCK = 100  # handlers that could not be stopped, beyond the concurrency
+_MAX_STUCK = 100  # unstoppable handlers that are tolerated, in addition to the concurrency
 
 
-class Supervisor:
-    """Keeps `concurrency` runners at work.
+class HandlerSupervisor:
+    """The supervisor that keeps `concurrency` runners going and enforces their time limits.
 
     Attributes:
-        failure: what has ended the worker, for the caller of `work` to raise. It may be SystemExit, which
-            must not pass through a task of the client.
+        failure: The error that stopped the worker, for `work` to raise. It may be SystemExit, which must not
+            propagate through a background task of the client.
     """
 
     def __init__(
-        self, intake: Intake, start_runner: Callable[[], Runner], concurrency: int, grace: float
+        self, intake: JobIntake, start_runner: Callable[[], HandlerRunner], concurrency: int, grace: float
     ) -> None:
         self.failure: BaseException | None = None
         self._intake = intake
         self._start_runner = start_runner
         self._concurrency = concurrency
         self._grace = grace
-        self._stuck: list[Runner] = []
+        self._stuck: list[HandlerRunner] = []
         self._ending = anyio.Event()
         self._ended = anyio.Event()
 
-    async def run(self, tasks: Background) -> None:
-        """Work until SIGTERM, cancellation or a `failure`."""
+    async def run(self, tasks: BackgroundTaskGroup) -> None:
+        """Process jobs until SIGTERM, cancellation or a `failure`."""
         try:
-            async with Task(tasks, self._run):
+            async with ScopedTask(tasks, self._run):
                 try:
                     await self._ending.wait()
                 finally:
@@ -88,13 +87,13 @@ class Supervisor:
 
     async def _end_on_sigterm(self) -> None:
         await SIGTERM.wait()
-        # This is logged because a program with other tasks does not end with its worker.
+        # Log this, because a program with other tasks keeps running after its worker stops.
         stream = self._intake.opening.stream
         logger.info("SIGTERM: the worker of stream %r ends after its running jobs", stream)
         self._ending.set()
 
     async def _supervise(self) -> None:
-        """Keep one runner at work. Cancellation means that the grace period is over."""
+        """Keep one runner going, replacing it as needed. Cancellation means that the grace period is over."""
         while not self._ending.is_set():
             runner = self._start_runner()
             try:
@@ -106,17 +105,17 @@ class Supervisor:
                 self.failure = self.failure or self._intake.failure
                 self._ending.set()
 
-    async def _wait_for_end_or_timeout(self, runner: Runner) -> None:
+    async def _wait_for_end_or_timeout(self, runner: HandlerRunner) -> None:
         while not runner.ended.is_set() and (seconds := self._time_left(runner)) > 0:
             with anyio.move_on_after(seconds):
                 await runner.ended.wait()
 
-    def _time_left(self, runner: Runner) -> float:
+    def _time_left(self, runner: HandlerRunner) -> float:
         timeout = self._intake.timeout
         return timeout if runner.job is None else runner.job.began + timeout - monotonic()
 
-    async def _retire(self, runner: Runner) -> None:
-        """Stop a runner unless it has ended, and fail its job if that has exceeded the timeout."""
+    async def _retire(self, runner: HandlerRunner) -> None:
+        """Stop a runner that is still running, and fail its job if the job has exceeded the timeout."""
         if not runner.ended.is_set():
             job, timed_out = runner.job, self._time_left(runner) <= 0
             await self._interrupt(runner)
@@ -127,7 +126,7 @@ class Supervisor:
                 self._intake.finish(job, error)
         self.failure = self.failure or runner.failure
 
-    async def _interrupt(self, runner: Runner) -> None:
+    async def _interrupt(self, runner: HandlerRunner) -> None:
         for seconds in (outcomes.CLEANUP_SECONDS, *_FURTHER_INTERRUPTIONS):
             runner.interrupt()
             with anyio.move_on_after(seconds):

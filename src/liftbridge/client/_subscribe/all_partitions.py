@@ -1,14 +1,14 @@
-"""All partitions of a stream as one subscription: `subscribe(..., all_partitions=True)`.
+"""A subscription to all partitions of a stream: `subscribe(..., all_partitions=True)`.
 
-A task reads each partition with a `Subscription` of its own, and puts what arrives into one queue.
+Each partition has a task that reads its own `Subscription` and puts the batches into a shared queue.
 
 Invariants:
-- Messages of one partition come in the order of their offsets. Between partitions there is no order.
-- A task puts the next messages into the queue only when its last ones were taken. So a slow reader delays all
-  partitions, and memory holds a few batches of each at most.
-- Entering waits until all partitions are live, so `start="new"` misses nothing.
+- Messages are ordered within each partition, but not across partitions.
+- A task queues its next batch only after the previous one was taken. A slow reader therefore delays all
+  partitions, and at most a few batches per partition are in memory.
+- Entering the block waits until all partitions are subscribed, so `start="new"` misses nothing.
 - Partitions that are added later are read from their first message.
-- What has arrived is returned before the error of a partition is raised, which ends all of them.
+- An error in one partition ends all of them, after the queued messages have been returned.
 """
 
 from __future__ import annotations
@@ -22,39 +22,44 @@ import anyio.abc
 import anyio.lowlevel
 
 from liftbridge.client._connections.routing import Router
-from liftbridge.client._subscribe.partition_watch import PartitionWatch
-from liftbridge.client._subscribe.subscription import OnGap, Subscription, Wanted, is_empty_range
-from liftbridge.client._util.background import Job, protected
+from liftbridge.client._subscribe.partition_watch import PartitionWatcher
+from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, is_empty_range
+from liftbridge.client._util.background import ScopedTask, protected
 from liftbridge.client._util.wakeups import Wakeup
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, Message, Progress, StreamInfo
 
 
-class WholeStream(Subscription):
-    """Messages of all partitions of a stream."""
+class AllPartitionsSubscription(Subscription):
+    """A subscription that merges the messages of all partitions of a stream."""
 
     def __init__(
-        self, router: Router, wanted: Wanted, options: Options, on_gap: OnGap | None, watch: PartitionWatch
+        self,
+        router: Router,
+        wanted: SubscriptionSpec,
+        options: Options,
+        on_gap: OnGap | None,
+        watch: PartitionWatcher,
     ) -> None:
         super().__init__(router, wanted, options, on_gap)
         self._watch = watch
-        self._job = Job(router.tasks, self._run)
+        self._task = ScopedTask(router.tasks, self._run)
         self._entered = False
         self._tasks: anyio.abc.TaskGroup | None = None
         self._known: set[int] = set()
-        self._reading: dict[int, Subscription | None] = {}  # None until it is live
+        self._reading: dict[int, Subscription | None] = {}  # None until subscribed
         self._queue: deque[tuple[list[bytes], Progress, anyio.Event]] = deque()
         self._changed = Wakeup()
         self._read_only: PartitionReadonlyError | None = None
         self._failure: LiftbridgeError | None = None
 
-    async def __aenter__(self) -> WholeStream:
+    async def __aenter__(self) -> AllPartitionsSubscription:
         self._router.forget(self._wanted.stream)
         info = await self._router.stream(self._wanted.stream)
         self._known = set(info.partitions)
         self._reading = dict.fromkeys(sorted(info.partitions))
-        await self._job.__aenter__()
+        await self._task.__aenter__()
         self._entered = True
         try:
             await self._all_live()
@@ -62,7 +67,7 @@ class WholeStream(Subscription):
             await self.__aexit__(None, None, None)
             raise
         if self._wanted.stop is None and not self._wanted.reverse:
-            self._watch.begin(self._wanted.stream, self._add)
+            self._watch.begin(self._wanted.stream, self._add_partitions)
         return self
 
     async def _all_live(self) -> None:
@@ -75,17 +80,15 @@ class WholeStream(Subscription):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await super().__aexit__(kind, error, trace)
-        await self._job.__aexit__(None, None, None)
+        await self._task.__aexit__(None, None, None)
 
     @property
     def live(self) -> bool:
-        """Whether servers serve all partitions now."""
+        """Whether all partitions are currently connected."""
         return bool(self._reading) and all(each and each.live for each in self._reading.values())
 
     def close(self) -> None:
-        """End the subscription: the servers are told to stop. What has arrived and was not read is
-        dropped."""
-        self._watch.end(self._add)
+        self._watch.end(self._add_partitions)
         self._queue.clear()
         super().close()
         if self._tasks is not None:
@@ -99,13 +102,13 @@ class WholeStream(Subscription):
                 return messages
 
     async def _take(self) -> list[bytes]:
-        # Nothing may wait behind `popleft`: a cancellation would lose messages.
+        # Do not await after `popleft`: a cancellation would lose messages.
         await anyio.lowlevel.checkpoint()
         while not self._queue:
             if self._ended:
                 return []
             if not self._entered:
-                raise ClientClosedError("a subscription is read inside of its `async with` block")
+                raise ClientClosedError("a subscription must be read inside its `async with` block")
             if self._failure is not None or not self._reading:
                 failure = self._failure or self._read_only
                 self.close()
@@ -118,9 +121,9 @@ class WholeStream(Subscription):
         return messages
 
     def _note(self, first: Message, last: Message) -> None:
-        """Nothing: the subscriptions of the partitions remember how far they are."""
+        """Do nothing, because each partition's subscription tracks its own position."""
 
-    # The tasks that read.
+    # Reader tasks.
 
     async def _run(self) -> None:
         try:
@@ -131,8 +134,8 @@ class WholeStream(Subscription):
             self._reading.clear()
             self._changed.wake()
 
-    def _add(self, info: StreamInfo) -> None:
-        """Read partitions that are new."""
+    def _add_partitions(self, info: StreamInfo) -> None:
+        """Start reading the partitions that were added to the stream."""
         if self._tasks is None or not self._reading:
             return
         for number in sorted(info.partitions.keys() - self._known):
@@ -141,9 +144,9 @@ class WholeStream(Subscription):
             wanted = replace(self._wanted, partition=number, start="earliest")
             self._tasks.start_soon(protected(self._read), wanted)
 
-    async def _read(self, wanted: Wanted) -> None:
+    async def _read(self, wanted: SubscriptionSpec) -> None:
         """Read a partition to its end."""
-        # Otherwise each would ask for the metadata of all partitions.
+        # Reuse the fresh metadata, or every partition would fetch that of the whole stream again.
         subscription = Subscription(self._router, wanted, self._options, self._note_gap, asked=True)
         try:
             async with subscription:

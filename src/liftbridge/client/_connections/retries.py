@@ -1,0 +1,38 @@
+"""The retry policy that calls, publishers, subscriptions and workers share."""
+
+from __future__ import annotations
+
+import random
+
+import anyio
+
+from liftbridge.client.errors import StatusCode
+from liftbridge.util.backoff import Backoff
+
+TRANSIENT = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
+"""Statuses after which the same call may succeed."""
+TOKEN_RENEWAL_TIMEOUT = 30.0
+"""Seconds to keep retrying with an expired token, in case an agent is about to write a new one."""
+
+_MAX_RETRY_DELAY = 1.0
+
+
+class RetryBudget:
+    """The deadline for all attempts of an operation, and the exponential backoff between them."""
+
+    def __init__(self, timeout: float, first_delay: float, began: float | None = None) -> None:
+        self._deadline = (anyio.current_time() if began is None else began) + timeout
+        self._backoff = Backoff(first_delay, _MAX_RETRY_DELAY)
+
+    @property
+    def left(self) -> float:
+        """Seconds until the deadline, but at least a millisecond, so that it is usable as a timeout."""
+        return max(self._deadline - anyio.current_time(), 0.001)
+
+    async def wait(self) -> bool:
+        """Sleep until the next attempt, or return False if that would pass the deadline."""
+        delay = self._backoff.next_delay() * random.uniform(0.8, 1.2)  # noqa: S311  # jitter, not a secret
+        if anyio.current_time() + delay >= self._deadline:
+            return False
+        await anyio.sleep(delay)
+        return True

@@ -1,0 +1,158 @@
+"""Sequence numbers, with which a server stores each message once and in order, however often it is resent.
+
+A producer is a random id whose messages to one partition are numbered 0, 1, 2 and so on. The leader stores a
+message only after all lower numbers that may still be resent. It acks a duplicate with the offset of the
+stored message, and rejects a message if earlier ones are missing. After such a rejection, the client resends
+all unacknowledged messages in order.
+
+Invariant: a message keeps its producer and sequence number. Otherwise it could be stored twice, because a
+server that rejects it may not know yet that a new leader has stored it.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import struct
+from collections import deque
+from collections.abc import Callable
+
+from liftbridge.client._connections.connection import Connection
+from liftbridge.client._publish.future import PublishFuture
+
+# The protobuf encoding of `producer`, `number`, `unacked` and `age`, appended to a PublishRequest.
+_FIELDS = struct.Struct("<HQHQHIHI")
+_TAGS = (0x3EC9, 0x3ED1, 0x3EDD, 0x3EE5)
+FIELDS_SIZE = _FIELDS.size
+
+# Seconds that an idle producer is reused. Servers remember a producer for at least two minutes.
+_MAX_IDLE_SECONDS = 60.0
+_MAX_POOLED_PARTITIONS = 10_000
+_MAX_TRANSIT_SECONDS = 30.0  # worst-case seconds to reach the leader, such as via a suspended server
+
+
+class Producer:
+    """A producer id, and the next sequence number for its messages to one partition."""
+
+    __slots__ = ("id", "next", "used")
+
+    def __init__(self) -> None:
+        self.id = secrets.randbits(64) or 1
+        self.next = 0
+        self.used = -math.inf
+
+    def next_fields(self) -> Callable[[float], bytes]:
+        """Assign the next number to a single message. Return a function that encodes it for each attempt."""
+        number, first = self.next, math.inf
+        self.next += 1
+
+        def fields(now: float) -> bytes:
+            nonlocal first
+            first = min(first, now)
+            return self.fields(number, 0, now - first)
+
+        return fields
+
+    def fields(self, number: int, unacked: int, age: float) -> bytes:
+        """Encode the sequence number fields that are appended to a message's request.
+
+        Args:
+            unacked: The number of earlier messages that may still be resent.
+            age: Seconds since the message was first sent, or 0 on the first attempt.
+        """
+        producer_tag, number_tag, unacked_tag, age_tag = _TAGS
+        age_ms = min(int((age + _MAX_TRANSIT_SECONDS) * 1000), 0xFFFFFFFF) if age else 0
+        return _FIELDS.pack(producer_tag, self.id, number_tag, number, unacked_tag, unacked, age_tag, age_ms)
+
+
+class ProducerPool:
+    """The idle producers of a client.
+
+    Each producer has one message in flight at a time, so concurrent publishes do not wait for each other.
+    """
+
+    def __init__(self) -> None:
+        self._idle: dict[tuple[str, int], list[Producer]] = {}
+
+    def take(self, stream: str, partition: int, now: float) -> Producer:
+        """Return a producer for one message."""
+        idle = self._idle.get((stream, partition))
+        if idle:
+            producer = idle.pop()
+            if producer.used + _MAX_IDLE_SECONDS > now:
+                return producer
+            idle.clear()  # the remaining producers have been idle even longer
+        return Producer()
+
+    def put_back(self, stream: str, partition: int, producer: Producer, now: float) -> None:
+        """Return a producer after an ack. After an error it is dropped, since its next number is unknown."""
+        producer.used = now
+        if len(self._idle) >= _MAX_POOLED_PARTITIONS:
+            self._idle.clear()
+        self._idle.setdefault((stream, partition), []).append(producer)
+
+
+class PartitionSendQueue:
+    """A publisher's send queue for one partition, which keeps messages in sequence number order.
+
+    The queue stops when a message has to be resent. It continues once the last sent message has a response,
+    so that no later response can belong to an earlier attempt. It also stops before it switches servers, so
+    that no message overtakes another.
+
+    Attributes:
+        leader: The leader connection that its messages use, or None for the connection to any server.
+        stopped: Whether the queue is waiting to resend a message or to switch servers.
+        held: The messages that are held back while the queue is stopped.
+    """
+
+    __slots__ = ("_acked", "_early", "_last", "_producer", "held", "leader", "stopped")
+
+    def __init__(self) -> None:
+        self._producer = Producer()
+        self._acked = 0  # all messages below this number have a result
+        self._early: set[int] = set()  # higher numbers that also have a result
+        self._last: PublishFuture | None = None
+        self.leader: Connection | None = None
+        self.stopped = False
+        self.held: deque[PublishFuture] = deque()
+
+    def fields(self, future: PublishFuture, now: float) -> bytes:
+        """Return the sequence number fields for a message that is being sent, numbering it if necessary."""
+        self._last = future
+        if future.number < 0:
+            future.number = self._producer.next
+            future.sent = now
+            self._producer.next += 1
+        return self._producer.fields(future.number, future.number - self._acked, now - future.sent)
+
+    def settle(self, future: PublishFuture) -> None:
+        """Record that a message has its result and will not be resent."""
+        number = future.number
+        if number != self._acked:
+            if number > self._acked:
+                self._early.add(number)
+            return
+        number += 1
+        while number in self._early:
+            self._early.remove(number)
+            number += 1
+        self._acked = number
+
+    @property
+    def answered(self) -> bool:
+        """Whether the last sent message has a response, so that a stopped queue may continue."""
+        return self._last is None or self._last.done or self._last.refused
+
+    @property
+    def settled(self) -> bool:
+        """Whether no sent message is still waiting for its ack."""
+        return self._acked == self._producer.next
+
+    def restart(self, unsettled: list[PublishFuture]) -> list[PublishFuture]:
+        """Resume the queue, and return the messages to send: unacknowledged ones first, then held ones."""
+        self.stopped = False
+        self._last = None
+        for future in unsettled:
+            future.refused = False
+        held, self.held = self.held, deque()
+        return [*unsettled, *held]
