@@ -4,8 +4,8 @@ Every check that needs no message runs here, and everything that cannot be carri
 restore refuses or warns before it changes anything, and a dry run has the same checks as a real one.
 
 A stream that is restored under another name also gets another subject. Otherwise it would receive the
-messages of the original stream and, being read-only during the restore, send negative acks to their
-publishers.
+messages of the original stream and, being read-only during the restore, send negative
+acks to their publishers.
 
 Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_backup_state.py.
 """

@@ -3,8 +3,8 @@
 If the server shares the machine with the load generator, the rate depends on both, but CPU microseconds per
 message depend on the server alone. The clock is that of the kernel for the whole process
 (`clock_getcpuclockid`). It is exact to the nanosecond, where /proc counts ticks of 10 ms, and includes
-threads that have ended. It does not include child processes, so the figure of the server is without
-nats-server.
+threads that have ended. It does not include child processes, so the figure of the
+server is without nats-server.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Measures how fast the disk under the data directory makes small appends durable.
 
 With the sync policy `always`, nothing can be faster, so every result needs this figure beside it. The
-measurement does what a log does in the worst case: it appends a little, waits until that is on disk, and
-repeats.
+measurement does what a log does in the worst case: it appends a little, waits until that is
+on disk, and repeats.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Ordered consumers read a stream from its beginning without acks, and are the fastest way to do so: they are
 kept in memory, with one replica and without redelivery, and the client notices missing messages by their
 sequence numbers. There are two kinds. For a *push* consumer, the server keeps sending as long as the client
-responds to its flow-control requests. From a *pull* consumer, the client requests a number of messages at a
-time.
+responds to its flow-control requests. From a *pull* consumer, the client requests a number of
+messages at a time.
 """
 
 from __future__ import annotations

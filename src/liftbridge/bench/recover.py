@@ -3,8 +3,8 @@
 A server stores messages until its log has `--gib`, is killed with SIGKILL, and is started again with the same
 data. The time counts from the start of the process until it serves clients, and includes Python and NATS. The
 start time without data is measured too. All messages must be there afterwards. Usually an index file shows
-what was checked before, so only the end of the log is read. `--scan` deletes these files, so the whole log is
-read.
+what was checked before, so only the end of the log is read. `--scan` deletes these files, so the
+whole log is read.
 """
 
 from __future__ import annotations

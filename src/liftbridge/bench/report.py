@@ -34,8 +34,8 @@ class Figure:
 class Result:
     """One or several runs of a workload under the same settings.
 
-    `figures` are in the order of display. `curves` has (percentile, us) of each kind of latency, over all
-    runs.
+    `figures` are in the order of display. `curves` has (percentile, us) of each kind of
+    latency, over all runs.
     """
 
     settings: Settings

@@ -5,8 +5,8 @@ in the page cache, as usual for recent ones. The time counts from the first requ
 received the last message.
 
 *Tail* (`--tail`): the subscribers are at the end of the stream while publishers publish. The time counts from
-the first message until all have received all. The CPU time of the server includes the work for the
-publishers.
+the first message until all have received all. The CPU time of the server includes the
+work for the publishers.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ resumes the import.
 If the directories contain several replicas of a partition, the leader's is copied, or else an in-sync
 replica. Each of those has all committed messages.
 
-Invariant: a completed import has verified every log that it wrote, and each has as many messages as the
-original.
+Invariant: a completed import has verified every log that it wrote, and each has as many
+messages as the original.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 The new cluster has one server, which has all partitions. It has the id of the original server whose
 directory came first. The other servers that had replicas are registered as stopped, and keep their
-assignments. When they are started with their old ids and empty data directories, they join and copy their
-replicas.
+assignments. When they are started with their old ids and empty data directories, they join
+and copy their replicas.
 
 The operations get the indices after the last one of the original. So epochs of consumer groups and ids of
 activity events keep increasing.

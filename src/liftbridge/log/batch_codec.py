@@ -60,8 +60,8 @@ class BatchCodec:
     """The codec that compresses, encrypts and decodes the batches of one segment.
 
     Arguments:
-        compression: one of `COMPRESSIONS`, for new batches. The attributes of an existing batch say how it is
-            stored.
+        compression: one of `COMPRESSIONS`, for new batches. The attributes of an existing batch say
+            how it is stored.
         data_key: 32 bytes, or None for a segment that is not encrypted.
 
     Attributes:

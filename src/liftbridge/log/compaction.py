@@ -25,8 +25,8 @@ Invariants:
 - Nothing at or above the limit is removed. Below it, the last record of a key is removed only if it is a
   tombstone or has expired. The active segment is not changed.
 - Segments are replaced in the order of their offsets, and each replacement is durable before the next
-  (`segment_swap.py`). So after a crash, an older record of a key never remains without the newer, expired
-  one.
+  (`segment_swap.py`). So after a crash, an older record of a key never remains without
+  the newer, expired one.
 - A damaged segment is not changed, and tombstones and expired records after it are kept, because the damage
   may hide older records of their keys.
 - All checksums in a new file are verified before it replaces the old ones.

@@ -13,8 +13,8 @@ The file `compaction` in the log's directory, little-endian:
             run left for a later one
   end  u32  CRC-32C of everything before
 
-Invariant: the file may be lost. Then everything is dirty and every tombstone is new, so the next run has more
-work.
+Invariant: the file may be lost. Then everything is dirty and every tombstone is new, so the next
+run has more work.
 """
 
 from __future__ import annotations

@@ -15,8 +15,8 @@ One block of 4096 bytes in front of the batches, little-endian:
  1024        slots of the wrapped data key of an encrypted segment (log/encryption_keys.py), zero in any other
 
 The rest of the block is zero. The UUID prevents a new stream from adopting the files of a deleted one with
-the same name. The slots are outside of the checksum, because a key is wrapped again while the segment is in
-use.
+the same name. The slots are outside of the checksum, because a key is wrapped again while the
+segment is in use.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ class Finding:
 
     Attributes:
         kind: a stable name for programs. docs/guides/cli.md lists them.
-        damage: whether something that was written is missing or has changed. Otherwise the finding is only a
-            warning.
+        damage: whether something that was written is missing or has changed. Otherwise the finding
+            is only a warning.
         text, advice: a description and a remedy, for people.
         position, end: the half-open range of affected bytes, or None.
         first_offset, next_offset: the half-open range of lost offsets. They are equal if none is lost, and

@@ -15,8 +15,8 @@ ignored as well.
 Threads: all methods that change something block, and belong in worker threads. Appends and reads continue
 meanwhile. One of them runs at a time, and the others wait.
 
-Locks are taken in this order: that of `LogMaintenance`, `LogReader.opening`, `LogWriter.sync_lock`, and
-`LogState.lock`.
+Locks are taken in this order: that of `LogMaintenance`,
+`LogReader.opening`, `LogWriter.sync_lock`, and `LogState.lock`.
 
 Tests: tests/log/test_log_retention.py, tests/core/test_epochs.py.
 """

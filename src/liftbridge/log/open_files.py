@@ -2,12 +2,12 @@
 
 A log needs a descriptor to append messages, and to read its latest ones. A process may have few descriptors
 and very many logs, most of them idle. When another log opens its file, a log that has been idle closes its
-file, and reopens it on demand, which is one system call. Readers are not affected, because each has its own
-reference.
+file, and reopens it on demand, which is one system call. Readers are not affected, because each
+has its own reference.
 
 The order is the second-chance form of LRU. The logs are in a queue, and a log that was used since it last
-reached the front moves to the end instead of closing its file. So using a log only sets a flag and needs no
-lock.
+reached the front moves to the end instead of closing its file. So using a log only sets a flag
+and needs no lock.
 
 A log closes its file only when everything is on disk. The kernel reports a failed writeback only to open
 descriptors, so the file must stay open until then. `add` skips logs that wait for a sync, so the number of

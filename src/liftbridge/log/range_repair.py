@@ -6,8 +6,8 @@ end of a segment, for example because the next file is lost, get a file of their
 large, however much is missing.
 
 The new files are sparse segments (`header.py`), because the batch after a repaired one has the CRC of a
-different predecessor. `segment_swap.py` installs them. Received batches are encrypted with the key of this
-log.
+different predecessor. `segment_swap.py` installs them. Received batches are encrypted with the
+key of this log.
 
 Invariants:
 
@@ -87,8 +87,8 @@ class HoleBounds:
 def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[Segment | None, list[Damage]]:
     """Scan a whole segment. Return the open segment (None if it is unreadable) and its damage.
 
-    If `last_crc` is given, the first batch must name it as the CRC of its predecessor. Raises OSError,
-    LogError.
+    If `last_crc` is given, the first batch must name it as the CRC of its
+    predecessor. Raises OSError, LogError.
     """
     try:
         segment = sealed.open(believe_index=False, last_crc=last_crc)
@@ -158,8 +158,8 @@ class RangeRepair:
     def run(self, copied: Sequence[Copied]) -> list[Damage]:
         """Insert `copied`, which is in the order of the offsets. Blocks. Returns what is still damaged.
 
-        Raises RangeMismatchError, and OSError if there is no space. Then the segment is unchanged or partly
-        repaired.
+        Raises RangeMismatchError, and OSError if there is no space. Then the segment is
+        unchanged or partly repaired.
         """
         old, damage = examine(self.sealed, self.before.last_crc)
         useful = [each for each in copied if any(_lies_in(each, hole) for hole in damage)]

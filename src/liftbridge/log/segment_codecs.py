@@ -9,8 +9,8 @@ Invariants:
 - A log with encryption never stores records in a segment without a data key, and does not open without a
   master key.
 - If the master key of a segment is missing, the log does not open, because its content is not lost and must
-  not be skipped. If the data key of a segment is damaged, the log opens, and the encrypted batches count as
-  damage.
+  not be skipped. If the data key of a segment is damaged, the log opens, and the encrypted
+  batches count as damage.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ Invariants:
 
 - No old file is changed before the `.swap` is durable, and none is needed afterwards. Recovery therefore
   deletes a `.cleaned` file and completes a `.swap` file.
-- No index or summary of an old segment remains beside the new one: the deletions are durable before the last
-  rename.
+- No index or summary of an old segment remains beside the new one: the deletions are durable
+  before the last rename.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def swap_steps(segment: Path, end_offset: int) -> list[Callable[[], object]]:
     """Return the steps that install the `.cleaned` file of a segment. They block.
 
     The file is on disk. It replaces all files with offsets from the one in its name up to `end_offset`. The
-    steps raise OSError. If one fails after the first has run, only `finish_swaps` can restore a consistent
-    state.
+    steps raise OSError. If one fails after the first has run, only `finish_swaps` can
+    restore a consistent state.
     """
     return [
         lambda: cleaned_path(segment).rename(swap_path(segment)),

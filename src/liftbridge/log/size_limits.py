@@ -9,8 +9,8 @@ The copy is written as a `.cleaned` file, which recovery would delete. The log's
 next, and only then is the copy renamed. If recovery finds both files, it deletes the old one, as after any
 interrupted retention (`start_note.py`).
 
-Invariant: the copy has the same bytes and the same data key, and is verified before the old segment is
-deleted.
+Invariant: the copy has the same bytes and the same data key, and is verified before the
+old segment is deleted.
 """
 
 from __future__ import annotations

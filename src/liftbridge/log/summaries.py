@@ -102,8 +102,8 @@ class ChunkSummaries:
         """Return a forecast for the first offsets of `wanted`, or with `reverse` for its last ones.
 
         Those offsets must be in `segment`. At most one summary is built. A chunk without a summary is
-        admitted, so that the following read reports any damage or disk error. With `nowait`, may raise
-        BlockingIOError.
+        admitted, so that the following read reports any damage or disk error. With
+        `nowait`, may raise BlockingIOError.
         """
         low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
         if low >= high or segment.holes or not segment.count or segment.fileno() < 0:

@@ -10,8 +10,8 @@ Invariants:
 - At any time, the name of a file shows where the log continues. A crash thus cannot reset the log and reuse
   offsets. For this reason, a file with the same name as the new segment is replaced rather than deleted.
 - An index file is deleted before the data that it describes. Otherwise it would report a loss.
-- The log continues in a new segment. So deleted records cannot reappear after new ones, and no nonce is used
-  twice.
+- The log continues in a new segment. So deleted records cannot reappear after new ones, and no
+  nonce is used twice.
 
 Tests: tests/core/test_epochs.py.
 """

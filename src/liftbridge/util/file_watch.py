@@ -2,8 +2,8 @@
 
 Editors and `liftbridge token` rename a new file over the old one, other programs write into it, and
 Kubernetes swaps a symbolic link in the path. This module therefore polls the target of each path once per
-second. Kernel events would miss changes on network file systems. It uses anyio, because the client imports
-it.
+second. Kernel events would miss changes on network file systems. It uses anyio, because
+the client imports it.
 
 Invariants:
 - A file that is still being written is not reported until it has been unchanged for a second.

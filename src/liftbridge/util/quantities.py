@@ -2,8 +2,8 @@
 
 The configuration file, the environment and the command line use this module, so a text has the same meaning
 everywhere. Only a duration without a unit differs. It means nanoseconds in the configuration files of the
-original Go server, means seconds in `--timeout 5`, and is invalid elsewhere, so the caller specifies the
-unit.
+original Go server, means seconds in `--timeout 5`, and is invalid elsewhere, so the
+caller specifies the unit.
 
 Invariant: a text is read exactly, or refused with a ValueError that says why. Nothing silently becomes 0,
 which means "no limit" for many settings.

@@ -2,8 +2,8 @@
 
 Service managers and containers stop programs with SIGTERM. By default it kills a Python process immediately,
 so a member of a consumer group neither stores its positions nor leaves the group. Event loops handle Ctrl-C
-well: they cancel the tasks, and `async with` blocks clean up. SIGTERM therefore calls the current SIGINT
-handler.
+well: they cancel the tasks, and `async with` blocks clean up. SIGTERM therefore calls
+the current SIGINT handler.
 
 Invariants:
 - Only the first signal counts. `timeout` of coreutils sends it to the process and to its group, and the

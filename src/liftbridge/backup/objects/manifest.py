@@ -8,8 +8,8 @@ Both have the blocks of a backup file (`backup/file_format.py`) after their own 
 the manifest of another one. The digest lets an attempt reuse the objects of an interrupted attempt.
 
 Invariants:
-- A backup exists when its manifest does. The manifest is written last, and only if none with its number
-  exists.
+- A backup exists when its manifest does. The manifest is written last, and only if none
+  with its number exists.
 - No object is ever changed.
 - A manifest names only objects with its own number, and those that the manifest before it names.
 

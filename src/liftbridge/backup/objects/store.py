@@ -5,8 +5,8 @@ which may contain credentials, so this module describes each cause in its own wo
 
 Invariants:
 - No error contains a secret, either in its message or in its chain of causes.
-- An object is written with one request. It thus exists completely or not at all, and no partial uploads are
-  left.
+- An object is written with one request. It thus exists completely or not at all, and no
+  partial uploads are left.
 
 Tests: tests/cli/test_object_store.py.
 """
