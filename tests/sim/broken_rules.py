@@ -33,10 +33,16 @@ from liftbridge.core.replication.isr import Basis, InSync
 from liftbridge.core.replication.leader import Leader
 from liftbridge.core.replication.progress import Progress
 from liftbridge.sim.cluster import replica as cluster_replica
-from liftbridge.sim.cluster.known_messages import GAP, NEXT, MessageIds, Place, Producers
-from liftbridge.sim.cluster.messages import OUT_OF_ORDER, Ack
-from liftbridge.sim.cluster.publishers import LaneProducer
-from liftbridge.sim.cluster.replica import Replica
+from liftbridge.sim.cluster.known_messages import (
+    GAP,
+    NEXT,
+    MessageIdTable,
+    ProducerSequenceTable,
+    SequencePosition,
+)
+from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck
+from liftbridge.sim.cluster.publishers import SequenceProducer
+from liftbridge.sim.cluster.replica import SimulatedReplica
 
 
 @dataclass(frozen=True)
@@ -72,6 +78,11 @@ def replace_function(original: Callable, replacement: Callable) -> None:
         if name.startswith("liftbridge."):
             for key in [key for key, value in vars(module).items() if value is original]:
                 setattr(module, key, replacement)
+
+
+def override(owner: type, original: Callable | property, replacement: Callable | property) -> None:
+    """Replace a method or property. Naming the original makes a stale name fail instead of doing nothing."""
+    setattr(owner, getattr(original, "fget", original).__name__, replacement)
 
 
 def around(owner: type, name: str) -> Callable[[Callable], None]:
@@ -143,7 +154,7 @@ def vote_not_stored():
 @consensus
 def two_votes_in_a_term():
     """A node forgets for whom it has voted."""
-    Raft.vote = property(lambda self: None)
+    override(Raft, Raft.vote, property(lambda self: None))
 
 
 @consensus
@@ -177,7 +188,7 @@ def learners_commit():
 @consensus
 def leader_deposed_needlessly():
     """Nodes that hear from their leader help to replace it."""
-    Raft._hears_leader = property(lambda self: self._lead is not None)
+    override(Raft, Raft._hears_leader, property(lambda self: self._lead is not None))
 
 
 @consensus
@@ -228,8 +239,10 @@ def old_term_committed_by_counting():
 @consensus
 def applied_before_disk():
     """Entries are applied that the own disk lacks."""
-    Raft._applicable = property(
-        lambda self: self._applied if self._installing is not None else self.log.commit
+    override(
+        Raft,
+        Raft._applicable,
+        property(lambda self: self._applied if self._installing is not None else self.log.commit),
     )
 
 
@@ -249,7 +262,7 @@ def members_change_early():
 @consensus
 def members_change_when_committed():
     """A change of members holds when it is committed, not when it is in the log."""
-    Log.members = property(lambda self: self.members_at(max(self.commit, self.base_index)))
+    override(Log, Log.members, property(lambda self: self.members_at(max(self.commit, self.base_index))))
 
 
 @consensus
@@ -264,7 +277,7 @@ def snapshot_assembled_from_anything():
         self.clear()
         return state
 
-    SnapshotReceiver.take = take
+    override(SnapshotReceiver, SnapshotReceiver.take, take)
 
 
 @consensus
@@ -281,7 +294,7 @@ def read_not_confirmed():
 @consensus
 def read_before_first_commit():
     """A leader answers reads before it knows all committed entries."""
-    Leadership.established = property(lambda self: True)
+    override(Leadership, Leadership.established, property(lambda self: True))
 
 
 # -- Replication: the leader -------------------------------------------------------------------------------
@@ -290,31 +303,31 @@ def read_before_first_commit():
 @cluster
 def commits_alone():
     """A leader commits messages that the other replicas lack."""
-    Progress.position = lambda self, durable: 1 << 60
+    override(Progress, Progress.position, lambda self, durable: 1 << 60)
 
 
 @cluster
 def commits_below_min_isr():
     """A leader commits with too few in-sync replicas (W-R18)."""
-    Leader.under_min_isr = property(lambda self: False)
+    override(Leader, Leader.under_min_isr, property(lambda self: False))
 
 
 @cluster
 def candidates_for_the_isr_ignored():
     """A replica that is about to join the ISR does not hold back commits (W-R09)."""
-    InSync.maximal = property(lambda self: frozenset(self.committed))
+    override(InSync, InSync.maximal, property(lambda self: frozenset(self.committed)))
 
 
 @cluster
 def written_counts_as_synced():
     """With sync `always`, messages count that the followers have only written."""
-    Progress.position = lambda self, durable: self.next_offset
+    override(Progress, Progress.position, lambda self, durable: self.next_offset)
 
 
 @cluster
 def own_disk_ignored():
     """With sync `always`, messages count that the leader has only written."""
-    Leader._end = property(lambda self: self._log.next_offset)
+    override(Leader, Leader._end, property(lambda self: self._log.next_offset))
 
 
 @cluster
@@ -329,7 +342,7 @@ def logs_not_compared():
 @cluster
 def old_positions_count():
     """A position that a newer one has overtaken still counts."""
-    Progress.outdated = lambda self, fetch: False
+    override(Progress, Progress.outdated, lambda self, fetch: False)
 
 
 @cluster
@@ -358,19 +371,19 @@ def everything_is_committed():
 @cluster
 def acks_without_lease():
     """A leader acks alone however long it has heard of nobody (W-R19)."""
-    Leader.leased = lambda self, lease, now: True
+    override(Leader, Leader.leased, lambda self, lease, now: True)
 
 
 @cluster
 def eligible_replicas_not_asked():
     """A leader continues although an eligible replica may lead instead."""
-    InSync.successors = property(lambda self: self.maximal - {self._broker})
+    override(InSync, InSync.successors, property(lambda self: self.maximal - {self._broker}))
 
 
 @cluster
 def commits_of_earlier_leaders_unknown():
     """A new leader answers before it knows what earlier ones have committed."""
-    Leader.established = property(lambda self: True)
+    override(Leader, Leader.established, property(lambda self: True))
 
 
 @cluster
@@ -404,7 +417,7 @@ def truncates_to_the_high_watermark():
 @cluster
 def shows_what_it_lacks():
     """A follower's high watermark is beyond the end of its log (W-R06)."""
-    Follower.high_watermark = property(lambda self: self._leader_committed)
+    override(Follower, Follower.high_watermark, property(lambda self: self._leader_committed))
 
 
 @cluster
@@ -423,7 +436,7 @@ def new_leader_forgets_ids():
     @around(Leader, "__init__")
     def begin(original, self, *arguments, **options):
         original(self, *arguments, **options)
-        self._log.ids = MessageIds()
+        self._log.ids = MessageIdTable()
 
 
 @cluster
@@ -433,14 +446,14 @@ def new_leader_forgets_lanes():
     @around(Leader, "__init__")
     def begin(original, self, *arguments, **options):
         original(self, *arguments, **options)
-        self._log.producers = Producers()
+        self._log.producers = ProducerSequenceTable()
 
 
 @cluster
 def copy_stored_by_the_next_leader():
     """A returning copy is stored again after a change of leaders."""
 
-    @around(Replica, "_is_own")
+    @around(SimulatedReplica, "_is_own")
     def is_own(original, self, copy):
         return original(self, copy) and copy.epoch == self.epoch
 
@@ -448,30 +461,30 @@ def copy_stored_by_the_next_leader():
 @cluster
 def ids_stay_after_a_truncation():
     """A replica knows the ids of messages that were truncated."""
-    MessageIds.truncate = lambda self, offset: None
+    override(MessageIdTable, MessageIdTable.truncate, lambda self, offset: None)
 
 
 @cluster
 def lanes_stay_after_a_truncation():
     """A replica knows the numbers of messages that were truncated."""
-    Producers.truncate = lambda self, offset: None
+    override(ProducerSequenceTable, ProducerSequenceTable.truncate, lambda self, offset: None)
 
 
 @cluster
 def copies_acked_early():
     """The copy of a message is acked before the message is committed."""
 
-    @around(Replica, "_recognised")
+    @around(SimulatedReplica, "_ack_duplicate")
     def recognised(original, self, client, publish, first):
         if publish.policy != "none":
-            self._ack(cluster_replica._Waiting(first, publish, client, first, copy=True))
+            self._ack(cluster_replica._PendingAck(first, publish, client, first, copy=True))
 
 
 @cluster
 def gap_accepted():
     """A message is stored although an earlier one of its lane is missing."""
 
-    @around(Producers, "find")
+    @around(ProducerSequenceTable, "find")
     def find(original, self, *place):
         found = original(self, *place)
         return NEXT if found == GAP else found
@@ -481,19 +494,19 @@ def gap_accepted():
 def lane_replaced_after_a_gap():
     """A publisher numbers a message anew when a leader lacks earlier ones that were acked."""
 
-    @around(Producers, "find")
+    @around(ProducerSequenceTable, "find")
     def find(original, self, producer, number, unacked, now):
         return original(self, producer, number, 1, now)
 
-    @around(LaneProducer, "receive")
+    @around(SequenceProducer, "receive")
     def receive(original, self, source, message):
-        refused = isinstance(message, Ack) and message.refused == OUT_OF_ORDER
+        refused = isinstance(message, PublishAck) and message.refused == OUT_OF_ORDER
         sent = self._sent.get(message.number) if refused else None
         original(self, source, message)
         if sent is not None and not sent[0].place.unacked:
             self._lane, self._number = self._lane + 1, len(self._sent)
             for at, (number, (publish, *others)) in enumerate(self._sent.items()):
-                self._sent[number] = (publish._replace(place=Place(self._lane, at, at)), *others)
+                self._sent[number] = (publish._replace(place=SequencePosition(self._lane, at, at)), *others)
 
 
 # -- Metadata and controller -------------------------------------------------------------------------------
@@ -563,14 +576,14 @@ def shortest_log_leads():
 @cluster
 def nobody_asked_for_the_rest():
     """If no replica has everything, the controller does not ask what each one has."""
-    Control._asked = lambda self, stream, partition: ()
+    override(Control, Control._recovery_candidates, lambda self, stream, partition: ())
 
 
 @cluster
 def fenced_within_the_lease():
     """A broker is fenced while it may still ack alone."""
 
-    @around(Control, "_ends")
+    @around(Control, "_session_deadline")
     def ends(original, self, session):
         return original(self, session) - 2 * self._session / 3
 
@@ -578,13 +591,13 @@ def fenced_within_the_lease():
 @cluster
 def heartbeat_confirmed_beside_a_fence():
     """The controller confirms a heartbeat while it is fencing the same broker."""
-    Control._may_be_fenced = lambda self, record: False
+    override(Control, Control._may_be_fenced, lambda self, record: False)
 
 
 @cluster
 def dead_brokers_keep_their_sessions():
     """The controller never declares a silent broker dead."""
-    Control._silent = lambda self, record, now: False
+    override(Control, Control._silent, lambda self, record, now: False)
 
 
 @cluster

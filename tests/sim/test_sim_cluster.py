@@ -12,10 +12,12 @@ from rounds import soak
 from liftbridge.core.metadata.controller_decisions import Control
 from liftbridge.core.replication.follower import Follower
 from liftbridge.core.replication.leader import Leader
-from liftbridge.sim.cluster.cluster import PROFILES, TURNS, run
-from liftbridge.sim.cluster.faults import Faults
-from liftbridge.sim.cluster.plots import PLOTS
+from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaults
+from liftbridge.sim.cluster.scenarios import SCENARIOS
+from liftbridge.sim.cluster.simulation import ClusterSimulation
 from liftbridge.sim.seeds import Sum, profile_of, runs
+
+run = ClusterSimulation.run
 
 SEEDS = soak(6, 12)  # in a part
 PARTS = soak(1, 5)  # of each profile
@@ -71,8 +73,8 @@ def test_seed_reproduces_a_run(profile):
 
 def test_run_is_equal_in_every_process():
     program = (
-        "from liftbridge.sim.cluster.cluster import run\n"
-        "print([run(seed, 'everything', digest=True).digest for seed in range(3)])"
+        "from liftbridge.sim.cluster.simulation import ClusterSimulation\n"
+        "print([ClusterSimulation.run(seed, 'everything', digest=True).digest for seed in range(3)])"
     )
     seen = set()
     for number in ("1", "2"):
@@ -85,14 +87,14 @@ def test_run_is_equal_in_every_process():
 
 
 def test_seeds_cover_all_profiles():
-    assert [profile_of("cluster", seed) for seed in range(len(TURNS))] == list(TURNS)
-    assert set(TURNS) == set(PROFILES)
+    assert [profile_of("cluster", seed) for seed in range(len(ROTATION))] == list(ROTATION)
+    assert set(ROTATION) == set(PROFILES)
 
 
 def test_every_fault_of_every_profile_exists():
     names = {name for profile in PROFILES.values() for name in profile}
-    assert all(name in PLOTS or callable(getattr(Faults, f"_{name}", None)) for name in names)
-    assert set(PROFILES["plots"]) == set(PLOTS)
+    assert all(name in SCENARIOS or callable(getattr(ClusterFaults, f"_{name}", None)) for name in names)
+    assert set(PROFILES["plots"]) == set(SCENARIOS)
 
 
 def test_finding_has_a_description_and_a_command(monkeypatch):
@@ -120,7 +122,7 @@ def test_exception_of_a_server_is_a_finding(monkeypatch):
 
     monkeypatch.setattr(Leader, "handle_fetch", handle_fetch)
     result = run(0, "network")
-    assert result.problem.startswith("a broker failed by itself:")
+    assert result.problem.startswith("a broker raised an exception:")
     assert "KeyError: 'gone'" in result.problem
 
 

@@ -11,13 +11,15 @@ import pytest
 from rounds import soak
 
 from liftbridge.core.raft import Entry, EntryKind, Members, Raft, Ready, Snapshot, SnapshotMeta
-from liftbridge.sim.disk import Disk, Speed
-from liftbridge.sim.raft.consensus import PROFILES, run
-from liftbridge.sim.raft.faults import Faults
-from liftbridge.sim.raft.host import Host
-from liftbridge.sim.raft.storage import Storage
-from liftbridge.sim.scheduler import SECOND, Scheduler
+from liftbridge.sim.disk import SimulatedDisk, SyncLatency
+from liftbridge.sim.raft.faults import PROFILES, RaftFaults
+from liftbridge.sim.raft.host import RaftHost
+from liftbridge.sim.raft.simulation import RaftSimulation
+from liftbridge.sim.raft.storage import RaftStorage
+from liftbridge.sim.scheduler import SECOND, EventScheduler
 from liftbridge.sim.seeds import Sum, profile_of, runs
+
+run = RaftSimulation.run
 
 SEEDS = soak(10, 20)  # of each profile
 
@@ -50,8 +52,8 @@ def test_every_profile_gives_a_different_run():
 
 def test_run_is_equal_in_every_process():
     program = (
-        "from liftbridge.sim.raft.consensus import run\n"
-        "print([run(seed, 'everything', digest=True).digest for seed in range(4)])"
+        "from liftbridge.sim.raft.simulation import RaftSimulation\n"
+        "print([RaftSimulation.run(seed, 'everything', digest=True).digest for seed in range(4)])"
     )
     seen = set()
     for number in ("1", "2"):
@@ -70,7 +72,7 @@ def test_seeds_cover_all_profiles():
 
 def test_every_fault_of_every_profile_exists():
     names = {name for profile in PROFILES.values() for name in profile}
-    assert all(callable(getattr(Faults, f"_{name}", None)) for name in names)
+    assert all(callable(getattr(RaftFaults, f"_{name}", None)) for name in names)
 
 
 def test_finding_has_a_description_and_a_command(monkeypatch):
@@ -105,12 +107,12 @@ def test_exception_of_a_node_is_a_finding(monkeypatch):
 
     monkeypatch.setattr(Raft, "tick", tick)
     result = run(0, "network")
-    assert result.problem.startswith("a node failed by itself:")
+    assert result.problem.startswith("a node raised an exception:")
     assert "KeyError: 'gone'" in result.problem
 
 
 def test_cluster_without_progress_is_a_finding(monkeypatch):
-    monkeypatch.setattr(Host, "rush", lambda host: None)
+    monkeypatch.setattr(RaftHost, "expire_election_timeout", lambda host: None)
     monkeypatch.setattr(Raft, "campaign", lambda core: None)
     monkeypatch.setattr(Raft, "tick", lambda core, jitter: None)
     result = run(0, "network")
@@ -120,12 +122,12 @@ def test_cluster_without_progress_is_a_finding(monkeypatch):
 
 def test_log_continues_behind_a_snapshot_whose_record_is_missing():
     """A process dies between writing a snapshot of the leader and the record that starts the log after it."""
-    scheduler = Scheduler()
-    disk = Disk(scheduler, Random(1), Speed())
+    scheduler = EventScheduler()
+    disk = SimulatedDisk(scheduler, Random(1), SyncLatency())
     deaths = []
 
     def start():
-        storage = Storage(disk, deaths.append, lambda storage, records: None)
+        storage = RaftStorage(disk, deaths.append, lambda storage, records: None)
         storage.start(lambda: None)
         scheduler.run(scheduler.now + SECOND)
         return storage
@@ -137,7 +139,7 @@ def test_log_continues_behind_a_snapshot_whose_record_is_missing():
 
     storage = start()
     save(storage, None, 1, 2)
-    disk.fuse(2)  # the snapshot and its sync
+    disk.crash_after(2)  # the snapshot and its sync
     save(storage, Snapshot(SnapshotMeta(5, 1, Members()), b""))
     assert len(deaths) == 1
     disk.kill()

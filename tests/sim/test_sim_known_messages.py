@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from liftbridge.sim.cluster.known_messages import GAP, NEXT, MessageIds, Place, Producers
-from liftbridge.sim.cluster.replica_log import ReplicaLog, Stored
-from liftbridge.sim.disk import Disk, Speed
-from liftbridge.sim.world import World
+from liftbridge.sim.cluster.known_messages import (
+    GAP,
+    NEXT,
+    MessageIdTable,
+    ProducerSequenceTable,
+    SequencePosition,
+)
+from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
+from liftbridge.sim.disk import SimulatedDisk, SyncLatency
+from liftbridge.sim.world import SimulatedWorld
 
 
 def lane(*offsets):
     """Return the table of a log with messages of the lane 7 at these offsets."""
-    producers = Producers()
+    producers = ProducerSequenceTable()
     for number, offset in enumerate(offsets):
         producers.add(7, number, 0, offset, 0)
     return producers
 
 
 def test_ids_are_known_until_they_are_truncated():
-    ids = MessageIds()
+    ids = MessageIdTable()
     ids.add(1, 10, 0)
     ids.add(2, 12, 0)
     assert [ids.find(each, 0) for each in (1, 2, 3)] == [10, 12, NEXT]
@@ -44,15 +50,15 @@ def test_missing_messages_are_no_gap_if_nobody_waits_for_them():
 
 
 def test_log_knows_what_it_has():
-    world = World(1)
-    disk = Disk(world.scheduler, world.random, Speed())
+    world = SimulatedWorld(1)
+    disk = SimulatedDisk(world.scheduler, world.random, SyncLatency())
 
     def known(log):
         return log.ids.find(100, 0), log.producers.find(7, 0, 0, 0)
 
     log = ReplicaLog(disk)
-    log.append(Stored(0, 1, (100, 101), message_id=100))
-    log.append(Stored(2, 1, (200,), place=Place(7, 0, 0)))
+    log.append(SimulatedBatch(0, 1, (100, 101), message_id=100))
+    log.append(SimulatedBatch(2, 1, (200,), place=SequencePosition(7, 0, 0)))
     assert known(log) == known(ReplicaLog(disk)) == (0, 2)
     log.truncate(2)
     assert known(log) == known(ReplicaLog(disk)) == (0, NEXT)

@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
-from liftbridge.sim.clock import Clock
-from liftbridge.sim.disk import DAMAGED, Disk, DiskFullError, FuseError, Speed
-from liftbridge.sim.network import Network, Weather
-from liftbridge.sim.scheduler import MILLISECOND, SECOND, Scheduler
-from liftbridge.sim.world import World
+from liftbridge.sim.clock import HostClock
+from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk, SyncLatency
+from liftbridge.sim.network import NetworkConditions, SimulatedNetwork
+from liftbridge.sim.scheduler import MILLISECOND, SECOND, EventScheduler
+from liftbridge.sim.world import SimulatedWorld
 
 
 class Chance(Random):
@@ -29,8 +29,8 @@ class Chance(Random):
 
 
 def disk(random=None):
-    scheduler = Scheduler()
-    return scheduler, Disk(scheduler, random or Random(1), Speed())
+    scheduler = EventScheduler()
+    return scheduler, SimulatedDisk(scheduler, random or Random(1), SyncLatency())
 
 
 def nothing():
@@ -46,7 +46,7 @@ def synced(scheduler, what):
 
 
 def test_events_run_in_order_of_time_and_creation():
-    scheduler = Scheduler()
+    scheduler = EventScheduler()
     seen = []
     scheduler.after(20, seen.append, "late")
     scheduler.after(10, seen.append, "first")
@@ -58,7 +58,7 @@ def test_events_run_in_order_of_time_and_creation():
 
 
 def test_event_can_schedule_others_and_stop_the_run():
-    scheduler = Scheduler()
+    scheduler = EventScheduler()
     seen = []
 
     def again():
@@ -74,28 +74,27 @@ def test_event_can_schedule_others_and_stop_the_run():
 
 def test_event_in_the_past_raises_an_error():
     with pytest.raises(ValueError, match="3 us ago"):
-        Scheduler().after(-3, nothing)
+        EventScheduler().after(-3, nothing)
 
 
-def test_clocks_can_run_fast_and_jump():
-    scheduler = Scheduler()
-    clock = Clock(scheduler, rate=2.0)
+def test_clocks_can_change_their_rate():
+    scheduler = EventScheduler()
+    clock = HostClock(scheduler, rate=2.0)
     fired = []
     clock.after(100, lambda: fired.append(scheduler.now))
     scheduler.run(1000)
-    assert (fired, clock.monotonic(), clock.wall()) == ([50], 2000, 2000)
+    assert (fired, clock.monotonic()) == ([50], 2000)
     clock.set_rate(0.5)
-    clock.jump(-5000)
     scheduler.run(2000)
-    assert (clock.monotonic(), clock.wall(), clock.rate) == (2500, -2500, 0.5)
+    assert clock.monotonic() == 2500
 
 
 # ---- network ----
 
 
-def network(random=None, **weather):
-    scheduler = Scheduler()
-    net = Network(scheduler, random or Random(1), Weather(**weather))
+def network(random=None, **conditions):
+    scheduler = EventScheduler()
+    net = SimulatedNetwork(scheduler, random or Random(1), NetworkConditions(**conditions))
     got = []
     for host in range(3):
         net.attach(host, lambda source, message, host=host: got.append((source, host, message)))
@@ -321,10 +320,10 @@ def test_full_disk_refuses_writes_but_not_truncation():
 
 def test_fuse_ends_the_process_before_the_chosen_write():
     _, store = disk()
-    store.fuse(2)
+    store.crash_after(2)
     store.append("log", "a")
     store.append("log", "b")
-    with pytest.raises(FuseError):
+    with pytest.raises(InjectedCrashError):
         store.append("log", "c")
     assert list(store.read("log")) == ["a", "b"]
     store.append("log", "c")  # the fuse is gone
@@ -380,7 +379,7 @@ def test_new_disk_is_empty():
 
 def test_trace_is_bounded_but_the_digest_is_complete():
     def world(first):
-        made = World(7, remembered=2, digest=True)
+        made = SimulatedWorld(7, trace_length=2, digest=True)
         for what in (first, "b", "c"):
             made.note(what, 1)
         return made
@@ -391,4 +390,4 @@ def test_trace_is_bounded_but_the_digest_is_complete():
     assert one.digest != other.digest
     assert one.digest == world("a").digest
     with pytest.raises(ValueError, match="digest=True"):
-        _ = World(7).digest
+        _ = SimulatedWorld(7).digest

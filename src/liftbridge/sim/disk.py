@@ -1,8 +1,8 @@
 """A simulated disk that loses what was not synced.
 
-A file is a sequence of records. A record is the unit that its owner writes, with or without a checksum. A
-damaged record reads as `DAMAGED`, which stands for a wrong checksum. A process sees its own writes at once.
-The medium has what was synced, and a random part of the rest:
+A file is a sequence of records, the units in which its owner writes. A damaged record reads as `DAMAGED`,
+which stands for a wrong checksum. A process sees its own writes at once. What survives a crash depends on its
+kind:
 
 - **The process is killed**: nothing is lost, and nothing more becomes durable. Writes without a sync still
   need one. So a process that starts has to sync what it reads before it relies on it.
@@ -11,8 +11,9 @@ The medium has what was synced, and a random part of the rest:
   replaced file is the old or the new one, never a mixture. If the replacement is lost, so are the later
   writes to the new file.
 
-A sync covers what was written before it began. It takes virtual time, and reports its end unless the process
-is gone. `fuse` kills the process within a sequence of writes, so that crashes happen between any two of them.
+A sync covers the writes made before it began. It takes virtual time, and its callback runs only if the
+process is still alive. `crash_after` kills the process within a sequence of writes, so that a crash can fall
+between any two of them.
 
 Invariant: data that a finished sync has covered is never lost, except through `flip`, `shorten` and `wipe`,
 which damage the disk on purpose.
@@ -25,28 +26,28 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
-from liftbridge.sim.scheduler import Scheduler
+from liftbridge.sim.scheduler import EventScheduler
 
 
-class _Damaged:
+class _DamagedRecord:
     def __repr__(self) -> str:
         return "DAMAGED"
 
 
-DAMAGED: Final = _Damaged()
-"""A record that is torn, missing or damaged reads as this: its checksum is wrong."""
+DAMAGED: Final = _DamagedRecord()
+"""The value of a record that is torn, missing or corrupted, and therefore fails its checksum."""
 
 
 class DiskFullError(Exception):
-    """The disk has no room for a write; nothing of it was written."""
+    """A write failed because the disk is full. Nothing was written."""
 
 
-class FuseError(Exception):
-    """The process ends here. Raised by the write or sync that a fuse was set for; it did not happen."""
+class InjectedCrashError(Exception):
+    """A simulated crash, raised in place of the write or sync that `crash_after` has selected."""
 
 
 @dataclass
-class Speed:
+class SyncLatency:
     """The duration of a sync in microseconds; may be changed at any time."""
 
     sync_from: int = 300
@@ -61,10 +62,10 @@ Files = dict[str, list[Any]]
 _Write = tuple[int, str, int, Any]  # kind, file, position, record or records
 
 
-class Disk:
+class SimulatedDisk:
     """The files of one host."""
 
-    def __init__(self, scheduler: Scheduler, random: Random, speed: Speed) -> None:
+    def __init__(self, scheduler: EventScheduler, random: Random, speed: SyncLatency) -> None:
         self.speed = speed
         self.full = False
         self._scheduler = scheduler
@@ -72,44 +73,42 @@ class Disk:
         self._seen: Files = {}
         self._medium: Files = {}
         self._unsynced: list[_Write] = []
-        self._synced = 0  # writes that are on the medium, since the beginning
-        self._process = 0  # a sync of an earlier process calls nobody
-        self._fuse = -1
+        self._synced = 0  # total number of writes that have reached the medium
+        self._process = 0  # incremented at each crash, so that pending syncs skip their callbacks
+        self._writes_until_crash = -1
 
-    # ---- what a process does ----
+    # ---- operations of the process ----
 
     def read(self, name: str) -> Sequence[Any]:
-        """Return the records of a file as the process sees them, with DAMAGED for a bad one; none if the file
-        does not exist. The sequence may change with the next write.
-        """
+        """Return the records of a file as the process sees them. The next write may change the result."""
         return self._seen.get(name, ())
 
     def names(self) -> list[str]:
-        """Return the names of all files, sorted."""
         return sorted(self._seen)
 
     def append(self, name: str, record: Any) -> None:
-        """Append a record. Raises DiskFullError, FuseError."""
+        """Append a record. Raises DiskFullError, InjectedCrashError."""
         self._write(_APPEND, name, len(self._seen.get(name, ())), record)
 
     def replace(self, name: str, records: Iterable[Any]) -> None:
-        """Write a new file and rename it to `name`, so that later reads find the old or the new content. The
-        new content is synced before the rename, the rename is not. Raises DiskFullError, FuseError.
+        """Replace a file atomically, by writing a new one and renaming it.
+
+        The new content is synced before the rename, but the rename is not. Raises DiskFullError,
+        InjectedCrashError.
         """
         self._write(_REPLACE, name, 0, tuple(records))
 
     def cut(self, name: str, length: int) -> None:
-        """Shorten a file to `length` records. Raises FuseError."""
+        """Shorten a file to `length` records. Raises InjectedCrashError."""
         self._write(_CUT, name, length, None)
 
     def delete(self, name: str) -> None:
-        """Remove a file, if it exists. Raises FuseError."""
+        """Remove a file, if it exists. Raises InjectedCrashError."""
         self._write(_DELETE, name, 0, None)
 
     def sync(self, done: Callable[[], None]) -> None:
-        """Begin to sync all files; call `done` when all that was written before is on the medium. Raises
-        FuseError."""
-        self._burn()
+        """Start syncing all files, and call `done` when all earlier writes are durable."""
+        self._count_down_to_crash()
         speed, random = self.speed, self._random.random
         if speed.slow and random() < speed.slow:
             duration = speed.sync_to + int(random() * max(0, speed.slow_to - speed.sync_to))
@@ -126,47 +125,46 @@ class Disk:
     def _write(self, kind: int, name: str, position: int, value: Any) -> None:
         if self.full and kind in (_APPEND, _REPLACE):
             raise DiskFullError(f"no room on the disk for {name}")
-        self._burn()
+        self._count_down_to_crash()
         write = (kind, name, position, value)
         self._unsynced.append(write)
         _apply(self._seen, write)
 
-    def _burn(self) -> None:
-        if self._fuse >= 0:
-            self._fuse -= 1
-            if self._fuse < 0:
-                raise FuseError
+    def _count_down_to_crash(self) -> None:
+        if self._writes_until_crash >= 0:
+            self._writes_until_crash -= 1
+            if self._writes_until_crash < 0:
+                raise InjectedCrashError
 
     def _sync_over(self, process: int, mark: int, done: Callable[[], None]) -> None:
         if process != self._process:
             return
         count = mark - self._synced
-        if count > 0:  # else a sync that began later has ended earlier
+        if count > 0:  # otherwise a later sync has finished first
             for write in self._unsynced[:count]:
                 _apply(self._medium, write)
             del self._unsynced[:count]
             self._synced = mark
         done()
 
-    # ---- what happens to it ----
+    # ---- faults ----
 
-    def fuse(self, writes: int) -> None:
-        """End the process at a write or sync, after `writes` more that succeed."""
-        self._fuse = writes
+    def crash_after(self, writes: int) -> None:
+        """Crash the process after `writes` more successful writes or syncs. -1 cancels the crash."""
+        self._writes_until_crash = writes
 
     def kill(self) -> None:
-        """End the process. The machine runs on, so the kernel still has what was written."""
+        """Kill the process. Unsynced writes stay in the kernel's page cache."""
         self._process += 1
-        self._fuse = -1
+        self._writes_until_crash = -1
 
     def power_loss(self) -> None:
-        """End process and kernel. Any part of the unsynced writes may be left."""
+        """Cut the power. Any subset of the unsynced writes may survive."""
         self.kill()
         random = self._random
         keep = random.choice((0.0, 0.0, 0.5, 0.9, 1.0))
-        ordered = (
-            random.random() < 0.5
-        )  # a prefix, as a journalling file system tends to leave, or any subset
+        # Keep either a prefix, as journaling file systems tend to do, or an arbitrary subset.
+        ordered = random.random() < 0.5
         gone = set[str]()  # files whose replacement was lost
         last: _Write | None = None
         for write in self._unsynced:
@@ -193,8 +191,7 @@ class Disk:
                 files[name][position] = DAMAGED
 
     def shorten(self, name: str, length: int) -> None:
-        """Lose the records of a file from `length` on, as if they had never been written. No process may
-        run."""
+        """Silently drop the records of a file from `length` on. The process must be down."""
         self._synced += len(self._unsynced)
         self._unsynced.clear()
         del self._seen[name][length:]
@@ -204,7 +201,7 @@ class Disk:
         return {name: list(records) for name, records in self._seen.items()}
 
     def restore(self, copy: Files) -> None:
-        """Replace all files by a copy. No process may run."""
+        """Replace all files by a backup made with `copy`. The process must be down."""
         self.wipe()
         self._seen = {name: list(records) for name, records in copy.items()}
         self._medium = {name: list(records) for name, records in copy.items()}
@@ -218,18 +215,18 @@ class Disk:
         self._seen, self._medium = {}, {}
 
     def durable(self, name: str) -> Sequence[Any]:
-        """Return the records of a file that survive any loss of power; for checks."""
+        """Return the records of a file that would survive a power loss."""
         return self._medium.get(name, ())
 
 
 def _apply(files: Files, write: _Write) -> None:
-    """Apply a write, possibly after one that is missing."""
+    """Apply a write to `files`, even if an earlier write was lost."""
     kind, name, position, value = write
     if kind == _APPEND:
         records = files.setdefault(name, [])
         while len(records) < position:
             records.append(DAMAGED)
-        if position < len(records):  # the cut before was lost, so the old records follow
+        if position < len(records):  # an earlier truncation was lost, so old records are still there
             records[position] = value
         else:
             records.append(value)

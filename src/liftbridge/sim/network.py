@@ -1,9 +1,8 @@
 """A simulated network that loses, delays, reorders, duplicates and repeats messages.
 
-Brokers talk over connections, but the protocol has to survive all faults of datagrams. After a reconnect, an
-old message can follow a newer one, and a protocol that survives the worse faults also survives the milder
-ones. A cut affects one direction. A network partition consists of several cuts. Messages that were sent
-before a cut still arrive.
+Servers communicate over connections, but the protocols must survive all faults of datagrams: after a
+reconnect, an old message can arrive after a newer one. A cut blocks one direction of one link, and a network
+partition consists of several cuts. Messages that were sent before a cut still arrive.
 
 Two faults go further. A *held* message arrives seconds later, when the term has long changed. And `replay`
 sends old messages to the same receiver again, even after restarts.
@@ -14,21 +13,20 @@ Invariant: a message arrives unchanged at the host that it was sent to, or not a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from liftbridge.sim.scheduler import Scheduler
+from liftbridge.sim.scheduler import EventScheduler
 
-_REMEMBERED = 400  # messages, for `replay`
+_REPLAY_BUFFER_SIZE = 400  # recent messages kept for `replay`
 _ONCE, _TWICE = range(1), range(2)
 
 
 @dataclass
-class Weather:
-    """How unreliable the network is; may be changed at any time. Probabilities are 0 to 1, times
-    microseconds."""
+class NetworkConditions:
+    """Delays in microseconds and fault probabilities of the network. They may be changed at any time."""
 
     delay_from: int = 200
     delay_to: int = 2_000
@@ -43,11 +41,11 @@ class Weather:
     hold_to: int = 3_000_000
 
 
-class Network:
-    """All links between hosts. Hosts are whole numbers."""
+class SimulatedNetwork:
+    """The links between all simulated hosts, which are identified by numbers."""
 
-    def __init__(self, scheduler: Scheduler, random: Random, weather: Weather) -> None:
-        self.weather = weather
+    def __init__(self, scheduler: EventScheduler, random: Random, conditions: NetworkConditions) -> None:
+        self.conditions = conditions
         self.sent = 0
         self.lost = 0
         self._scheduler = scheduler
@@ -55,7 +53,7 @@ class Network:
         self._receivers: dict[int, Callable[[int, Any], None]] = {}
         self._cut: set[tuple[int, int]] = set()
         self._slow: dict[tuple[int, int], int] = {}
-        self._remembered: deque[tuple[int, int, Any]] = deque(maxlen=_REMEMBERED)
+        self._remembered: deque[tuple[int, int, Any]] = deque(maxlen=_REPLAY_BUFFER_SIZE)
 
     def attach(self, host: int, receive: Callable[[int, Any], None]) -> None:
         """Call `receive(source, message)` for each message to a host, also when no process runs there."""
@@ -64,26 +62,24 @@ class Network:
     def send(self, source: int, target: int, message: Any) -> None:
         """Send a message, which must not be changed afterwards."""
         self.sent += 1
-        weather, random = self.weather, self._random.random
+        conditions, random = self.conditions, self._random.random
         self._remembered.append((source, target, message))
-        if (self._cut and (source, target) in self._cut) or (weather.loss and random() < weather.loss):
+        if (self._cut and (source, target) in self._cut) or (conditions.loss and random() < conditions.loss):
             self.lost += 1
             return
-        first = weather.delay_from
-        for _ in _TWICE if weather.double and random() < weather.double else _ONCE:
-            delay = first + int(random() * (weather.delay_to - first))
-            if weather.late and random() < weather.late:
+        first = conditions.delay_from
+        for _ in _TWICE if conditions.double and random() < conditions.double else _ONCE:
+            delay = first + int(random() * (conditions.delay_to - first))
+            if conditions.late and random() < conditions.late:
                 delay *= 10
-            if weather.hold and random() < weather.hold:
-                delay += weather.hold_from + int(random() * (weather.hold_to - weather.hold_from))
+            if conditions.hold and random() < conditions.hold:
+                delay += conditions.hold_from + int(random() * (conditions.hold_to - conditions.hold_from))
             if self._slow:
                 delay += self._slow.get((source, target), 0)
             self._scheduler.after(delay, self._receivers[target], source, message)
 
     def replay(self, count: int, target: int | None = None) -> None:
-        """Send `count` of the latest messages again, at random and within a tenth of a second. With `target`,
-        only messages to that host are sent.
-        """
+        """Deliver `count` random recent messages again within 100 ms, optionally only those to `target`."""
         old = [each for each in self._remembered if target is None or each[1] == target]
         chosen = self._random.sample(old, min(count, len(old)))
         for source, destination, message in chosen:
@@ -92,24 +88,28 @@ class Network:
                 self._scheduler.after(delay, self._receivers[destination], source, message)
 
     def cut(self, sources: Iterable[int], targets: Iterable[int]) -> None:
-        """Lose all messages that the sources send to the targets from now on."""
+        """Drop all future messages from `sources` to `targets`."""
         targets = tuple(targets)
         self._cut.update((source, target) for source in sources for target in targets if source != target)
 
+    def separate(self, one: Sequence[int], other: Sequence[int]) -> None:
+        """Cut both directions between two groups of hosts."""
+        self.cut(one, other)
+        self.cut(other, one)
+
     def mend(self, sources: Iterable[int], targets: Iterable[int]) -> None:
-        """Undo cuts of these directions."""
+        """Undo the cuts from `sources` to `targets`."""
         targets = tuple(targets)
         self._cut.difference_update((source, target) for source in sources for target in targets)
 
     def isolate(self, hosts: Iterable[int]) -> None:
         """Cut these hosts off from all others, in both directions. Links among them do not change."""
-        inside = set(hosts)
+        inside = list(hosts)
         outside = [host for host in self._receivers if host not in inside]
-        self.cut(inside, outside)
-        self.cut(outside, inside)
+        self.separate(inside, outside)
 
     def slow(self, source: int, target: int, delay: int) -> None:
-        """Delay each message of one direction by `delay` microseconds more; 0 ends it."""
+        """Add `delay` microseconds to every message from `source` to `target`."""
         self._slow[source, target] = delay
 
     def heal(self) -> None:
@@ -118,5 +118,4 @@ class Network:
         self._slow.clear()
 
     def reaches(self, source: int, target: int) -> bool:
-        """Return whether messages of that direction arrive."""
         return (source, target) not in self._cut

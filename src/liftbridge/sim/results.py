@@ -7,19 +7,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Result:
-    """The result of a run.
+    """The outcome and the statistics of one simulated run.
 
     Attributes:
-        kind, seed, profile: the arguments that repeat the run.
-        problem: what went wrong; "" if nothing did.
-        trace: the last events; empty when nothing went wrong and nobody asked for it.
-        events: how many were handled.
-        operations: the requests of clients. For the core, commands and reads; for clusters, messages
-            published, messages read, cursors and changes of the metadata.
-        acked: commands, or messages, that clients got an ack for.
-        terms: the term of the last leader of the consensus.
-        digest: of all events; "" unless asked for.
-        counts: other counts, by name.
+        kind, seed, profile: the arguments that reproduce the run.
+        problem: the violated invariant or the exception; "" if the run passed.
+        trace: the last events; empty if the run passed and no trace was requested.
+        events: the number of events that were handled.
+        operations: the number of client requests: commands and reads for Raft alone; published and read
+            messages, cursor requests and metadata changes for a cluster.
+        acked: the number of commands or messages that were acked.
+        terms: the highest Raft term.
+        digest: a checksum of all events; "" unless requested.
+        counts: further statistics of the workload, by name.
     """
 
     kind: str
@@ -35,8 +35,7 @@ class Result:
     counts: tuple[tuple[str, int], ...] = ()
 
     def report(self, last: int | None = 60) -> str:
-        """Return the problem as text, with the last events (all if None) and the command that repeats the
-        run."""
+        """Format the problem, the `last` events (all if None), and the command that reproduces the run."""
         events = self.trace if last is None else self.trace[-last:]
         again = f"liftbridge sim {self.kind} --seed {self.seed} --profile {self.profile} --trace"
         what = f"seed {self.seed}, profile {self.profile}: {self.problem}"

@@ -3,7 +3,7 @@
 Times are whole microseconds, because sums of floats depend on their order. Events with the same time happen
 in the order in which they were scheduled, so a run has only one order.
 
-Invariant: time never goes back, and advances only in `run` and `step`.
+Invariant: time never goes back, and advances only in `run`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,12 @@ MILLISECOND = 1_000
 SECOND = 1_000_000
 
 
-class Scheduler:
-    """Queue of events, and the time. An event cannot be cancelled. Whoever schedules one has it check whether
-    it is still wanted (a generation number is enough), which keeps the queue a plain heap."""
+class EventScheduler:
+    """The event queue and the virtual time of a simulation.
+
+    Events cannot be cancelled, which keeps the queue a plain heap. A callback that may become obsolete checks
+    that itself, usually with a generation number.
+    """
 
     __slots__ = ("_order", "_queue", "_stopped", "handled", "now")
 
@@ -32,18 +35,16 @@ class Scheduler:
         self._stopped = False
 
     def after(self, delay: int, action: Callable[..., None], *arguments: Any) -> None:
-        """Call `action(*arguments)` in `delay` microseconds; with 0, as soon as the events that are due now
-        are done.
-        """
+        """Call `action(*arguments)` in `delay` microseconds, after all events already due at that time."""
         if delay < 0:
             raise ValueError(f"an event cannot happen {-delay} us ago")
         self._order += 1
         heappush(self._queue, (self.now + delay, self._order, action, arguments))
 
     def run(self, until: int) -> None:
-        """Handle all events that are due until `until`, an absolute time, and set the time to it.
+        """Handle all events up to the absolute time `until`, and advance the time to it.
 
-        An error in an event ends the run there. `stop` ends it after the event that calls it.
+        An exception in an event, or a call of `stop`, ends the loop early.
         """
         queue = self._queue
         self._stopped = False
@@ -56,7 +57,7 @@ class Scheduler:
         self.now = max(self.now, until)
 
     def stop(self) -> None:
-        """End `run` after this event."""
+        """Make `run` return after the current event."""
         self._stopped = True
 
     def __len__(self) -> int:

@@ -1,48 +1,46 @@
-"""Runs many seeds: which seed gets which profile, and the combined results.
+"""Runs a range of seeds and adds up their results.
 
-There are two kinds of runs: Raft alone, and whole clusters. If the caller names no profile, all profiles of
-the kind take turns, so that any range of seeds covers all of them.
+A kind selects the workload: Raft alone, or whole clusters. Unless the caller names a fault profile, the seeds
+rotate through all profiles of the kind, so that any range of seeds covers them all.
 """
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from liftbridge.sim.cluster import cluster
-from liftbridge.sim.raft import consensus
+from liftbridge.sim.cluster.simulation import ClusterSimulation
+from liftbridge.sim.harness import Simulation
+from liftbridge.sim.raft.simulation import RaftSimulation
 from liftbridge.sim.results import Result
 
-KINDS: Final[Mapping[str, tuple[str, ...]]] = {
-    consensus.KIND: tuple(consensus.PROFILES),
-    cluster.KIND: tuple(cluster.PROFILES),
-}
-"""A kind of runs, and its profiles."""
-
-_TURNS: Mapping[str, tuple[str, ...]] = {**KINDS, cluster.KIND: cluster.TURNS}
-_RUN: Mapping[str, Callable[..., Result]] = {consensus.KIND: consensus.run, cluster.KIND: cluster.run}
+_WORKLOADS: Mapping[str, type[Simulation]] = {each.KIND: each for each in (RaftSimulation, ClusterSimulation)}
+KINDS: Final = {kind: tuple(workload.PROFILES) for kind, workload in _WORKLOADS.items()}
+"""The fault profiles of each kind of simulation."""
 
 
 def profile_of(kind: str, seed: int) -> str:
-    names = _TURNS[kind]
+    names = _WORKLOADS[kind].ROTATION
     return names[seed % len(names)]
 
 
 def runs(kind: str, first: int, count: int, profile: str | None, *, trace: bool = False) -> Iterator[Result]:
-    """Run `count` seeds from `first` on, and yield each result as soon as it is there."""
+    """Run `count` consecutive seeds, and yield each result as soon as its run has finished."""
     for seed in range(first, first + count):
-        with _seldom_collected():
-            result = _RUN[kind](seed, profile or profile_of(kind, seed), trace=trace)
+        with _infrequent_gc():
+            result = _WORKLOADS[kind].run(seed, profile or profile_of(kind, seed), trace=trace)
         yield result
 
 
 @contextmanager
-def _seldom_collected() -> Iterator[None]:
-    """Collect garbage rarely. A run makes many small objects that live long and are no garbage; scanning them
-    again and again takes an eighth of its time."""
+def _infrequent_gc() -> Iterator[None]:
+    """Raise the garbage collector's thresholds.
+
+    A run creates many small, long-lived objects, and scanning them repeatedly takes an eighth of its time.
+    """
     before = gc.get_threshold()
     gc.set_threshold(50_000, 20, 100)
     try:

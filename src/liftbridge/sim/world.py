@@ -1,8 +1,7 @@
-"""The environment of a run: time, network, disks, clocks, the source of randomness, and a record of events.
+"""The environment of a simulated run: time, network, disks, clocks, randomness, and the event trace.
 
-The record keeps only the last events, because these explain a failure. Its digest covers all events, and is
-compared between two runs of a seed. Events become text only when somebody reads them, because hardly any are
-read.
+The trace keeps only the last events, which are the ones that explain a failure. They are formatted on demand,
+because few are ever read. The optional digest covers all events, so that two runs of a seed can be compared.
 """
 
 from __future__ import annotations
@@ -12,39 +11,38 @@ from collections import deque
 from random import Random
 from typing import Any
 
-from liftbridge.sim.clock import Clock
-from liftbridge.sim.disk import Disk, Speed
-from liftbridge.sim.network import Network, Weather
-from liftbridge.sim.scheduler import MILLISECOND, SECOND, Scheduler
+from liftbridge.sim.clock import HostClock
+from liftbridge.sim.disk import SimulatedDisk, SyncLatency
+from liftbridge.sim.network import NetworkConditions, SimulatedNetwork
+from liftbridge.sim.scheduler import SECOND, EventScheduler
 
-__all__ = ["Violation", "World", "MILLISECOND", "SECOND"]
-
-
-class Violation(Exception):  # noqa: N818 - a finding, which is what a simulation is run for
-    """Something happened that must never happen; the text says what."""
+_TRACE_LENGTH = 400
 
 
-class World:
-    """The environment of one run: time, randomness, network and machines.
+class InvariantViolation(Exception):  # noqa: N818 - finding one is the purpose of a simulation
+    """A safety or liveness property does not hold in a simulated run."""
 
-    Arguments: `seed`, which decides everything; `remembered`, the number of events in the trace; `digest`,
-        whether all events are digested, which costs time.
+
+class SimulatedWorld:
+    """The time, randomness, network and machines of one simulated run.
+
+    `seed` determines the whole run. With `digest`, a checksum of all events is computed, which costs time.
     """
 
-    def __init__(self, seed: int, *, remembered: int = 400, digest: bool = False) -> None:
+    def __init__(self, seed: int, *, trace_length: int = _TRACE_LENGTH, digest: bool = False) -> None:
         self.seed = seed
         self.random = Random(seed)
-        self.scheduler = Scheduler()
-        self.network = Network(self.scheduler, self.random, Weather())
-        self.disks: list[Disk] = []
-        self.clocks: list[Clock] = []
-        self._events: deque[tuple[int, str, tuple[Any, ...]]] = deque(maxlen=remembered)
+        self.scheduler = EventScheduler()
+        self.network = SimulatedNetwork(self.scheduler, self.random, NetworkConditions())
+        self.disks: list[SimulatedDisk] = []
+        self.clocks: list[HostClock] = []
+        self._events: deque[tuple[int, str, tuple[Any, ...]]] = deque(maxlen=trace_length)
         self._digest: int | None = 0 if digest else None
 
     def add_host(self) -> int:
         """Add a machine with a disk and a clock; return its number."""
-        self.disks.append(Disk(self.scheduler, self.random, Speed()))
-        self.clocks.append(Clock(self.scheduler))
+        self.disks.append(SimulatedDisk(self.scheduler, self.random, SyncLatency()))
+        self.clocks.append(HostClock(self.scheduler))
         return len(self.disks) - 1
 
     def note(self, what: str, *values: Any) -> None:
@@ -55,17 +53,14 @@ class World:
 
     @property
     def digest(self) -> str:
-        """Return the digest of all events, which differs between different runs; only with `digest`."""
+        """The checksum of all events so far. Requires `digest=True`."""
         if self._digest is None:
             raise ValueError("the world was made without digest=True")
         return f"{self._digest:08x}"
 
-    def trace(self, last: int | None = None) -> list[str]:
-        """Return the last events as text, one in a line, with their times in seconds."""
-        events = list(self._events)
-        if last is not None:
-            events = events[-last:]
+    def trace(self) -> list[str]:
+        """Format the last events, one per line, with their times in seconds."""
         return [
             f"{now / SECOND:12.6f}  {what:<9} {' '.join(map(str, values))}".rstrip()
-            for now, what, values in events
+            for now, what, values in self._events
         ]

@@ -1,4 +1,4 @@
-"""Three brokers with one partition. Metadata, leader and followers are real, and logs are in memory.
+"""The fixture of the scripted scenarios: three brokers with one partition, and logs in memory.
 
 Every event is a call, also the delivery of a message. So a test decides what happens, and in which order.
 These invariants are checked at every step; docs/internals/replication.md explains their ids:
@@ -455,21 +455,6 @@ class World:
             if self.partition.leader:
                 self.alter_isr(self.partition.leader)
                 self.pump()
-
-    def check_stable(self) -> None:
-        """After `stabilize` the partition has a leader and a full ISR. All logs are equal and committed."""
-        partition = self.partition
-        assert partition.leader, partition
-        assert set(partition.isr) == set(BROKERS), partition
-        leader = self.nodes[partition.leader]
-        assert leader.leader.high_watermark == leader.log.next_offset - 1
-        for node in self.nodes.values():
-            assert node.role is not None
-            assert node.role.high_watermark == leader.leader.high_watermark
-            assert node.log.next_offset == leader.log.next_offset
-            assert node.log.last_epoch == leader.log.last_epoch
-            for offset in range(max(node.log.start_offset, leader.log.start_offset), leader.log.next_offset):
-                assert node.log.records[offset] == leader.log.records[offset]
 
     # -- what must hold
 

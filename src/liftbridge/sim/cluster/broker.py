@@ -3,14 +3,13 @@
 The real broker uses tasks, sockets and files. This one does the same with events, messages and simulated
 disks. It can be killed, lose power, pause, shut down in an orderly way, and lose its disk.
 
-At its start, it reads and syncs its logs and registers. Then it takes roles from metadata that contains its
-registration. It sends heartbeats, and each confirmed one extends its lease.
+At startup, it recovers and syncs its logs and then registers. It takes roles only from metadata that contains
+its registration. Each heartbeat that the controller confirms extends its lease.
 
 Invariants:
-- The disk shows how the last run ended, by a marker for an orderly shutdown and the id of the boot. Both
-  describe the last registered run. A run that discovered a loss, and ended before the metadata recorded it,
-  changes neither.
-- A confirmed heartbeat counts only when as much metadata is applied here as there was at the confirmation.
+- The disk records how the last run ended, with a clean-shutdown marker and the boot id. Both describe the
+  last registered run: a run that discovers a loss and dies before the metadata records it changes neither.
+- A confirmed heartbeat counts only once this broker has applied as much metadata as the controller had.
 - The broker reacts to metadata after it was applied, so that applying it cannot fail.
 """
 
@@ -18,8 +17,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker, WithdrawReplicas
 from liftbridge.core.metadata.brokers import BrokerState
@@ -29,103 +27,74 @@ from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.replicas import Changed
-from liftbridge.core.metadata.state import Outcome
-from liftbridge.core.raft import Options
+from liftbridge.core.raft import NodeId, Options
 from liftbridge.core.replication.follower import sessions_of
 from liftbridge.core.replication.lease import Lease
-from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.sim.cluster.checks import ClusterChecks, durable_end
-from liftbridge.sim.cluster.controller import Asked, Barrier, Controller
-from liftbridge.sim.cluster.machine import MetadataMachine
+from liftbridge.sim.cluster.context import BrokerSettings
+from liftbridge.sim.cluster.controller import CommitIndexBarrier, HeartbeatBarrier, SimulatedController
+from liftbridge.sim.cluster.machine import MetadataMachine, OperationCache
 from liftbridge.sim.cluster.messages import (
-    Beat,
-    BeatAnswer,
-    Copy,
-    Fetch,
-    FetchCursor,
-    FromLeader,
-    Positions,
-    Propose,
-    Proposed,
-    Publish,
-    PublishAll,
-    Question,
-    Refresh,
-    Refreshed,
-    Request,
-    ToLeader,
+    BrokerHeartbeat,
+    CommitIndexRequest,
+    CommitIndexResponse,
+    CursorRequest,
+    DirectPublishRequest,
+    FollowerMessage,
+    HeartbeatResponse,
+    LeaderMessage,
+    LogEndRequest,
+    LogEndResponse,
+    NatsCopy,
+    ProposalRequest,
+    ProposalResponse,
+    PublishRequest,
+    PublishSequence,
+    ReadRequest,
 )
-from liftbridge.sim.cluster.replica import Replica
+from liftbridge.sim.cluster.replica import SimulatedReplica
 from liftbridge.sim.cluster.replica_log import LOG, ReplicaLog
-from liftbridge.sim.disk import DAMAGED, Disk, DiskFullError, FuseError, Speed
-from liftbridge.sim.raft.host import Host
-from liftbridge.sim.world import World
+from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk, SyncLatency
+from liftbridge.sim.raft.host import HostHooks, RaftHost
+from liftbridge.sim.world import SimulatedWorld
 
-if TYPE_CHECKING:
-    from liftbridge.sim.cluster.cluster import SimulatedCluster
-
-_INBOX = 200  # messages that wait for a suspended process, as in socket buffers
+_MAX_BUFFERED_MESSAGES = 200  # messages buffered for a suspended process, like a socket buffer
 _CLEAN, _BOOT = "clean", "boot"
-_LINKED = (ToLeader, FromLeader)  # the messages of replication
+_LINKED = (FollowerMessage, LeaderMessage)  # the messages of replication
 
 
-@dataclass
-class Settings:
-    """Times in microseconds of a broker's clock, and limits. They are the same on all brokers of a run, and
-    `cluster.py` chooses many of them for each run.
+class BrokerCluster(Protocol):
+    """The attributes of `SimulatedCluster` that its brokers use."""
 
-    Attributes:
-        tick: of Raft.
-        beat: between heartbeats.
-        session, lease: as in `Control` and `Lease`.
-        max_lag: as in `Leader`.
-        silence: time without messages from a leader after which its follower reconnects.
-        timeout: time to wait for the answer to a proposal.
-        reaction: maximum delay until applied metadata is processed.
-        window, batches: records in flight to a follower, and batches in a message.
-        flush_every: time between two syncs of a stream that does not wait for them; 0 for none.
-        datagrams: how replication messages travel; see `cluster_replica`.
-        knows_boot: whether a broker can detect a reboot of its machine.
-    """
+    world: SimulatedWorld
+    settings: BrokerSettings
+    checks: ClusterChecks
+    hooks: HostHooks
+    decoded: OperationCache
+    brokers: dict[str, SimulatedBroker]
+    first_incarnations: dict[str, uuid.UUID]
+    unlinked: set[tuple[int, int]]
+    happened: Callable[[str, SimulatedBroker, PartitionKey], None]
 
-    tick: int = 50_000
-    beat: int = 100_000
-    session: int = 600_000
-    lease: int = 400_000
-    max_lag: int = 400_000
-    silence: int = 300_000
-    timeout: int = 400_000
-    reaction: int = 3_000
-    window: int = 20
-    batches: int = 4
-    flush_every: int = 150_000
-    datagrams: bool = False
-    knows_boot: bool = True
+    def place_of(self, node: NodeId) -> int | None: ...
 
 
-class Broker:
-    """One broker, over all runs of its process.
+class SimulatedBroker:
+    """A simulated broker, across all restarts of its process.
 
     Attributes:
-        name: its id.
-        host: its machine with the Raft node.
-        settings, checks, scheduler: those of the run.
-        running: whether its process has read its logs.
-        incarnation: of its process.
-        epoch: its broker epoch; 0 until its process has registered.
-        lease: of its process.
-        sessions: session numbers of its followers.
-        refreshed_at: everything committed at this time of its clock has been applied; -1 for none.
-        leaving: whether it is shutting down.
-        logs: the logs of its current or last process, by partition.
-        replicas: those of its process, by partition.
-        controller: its state as controller.
+        running: whether the process has recovered its logs.
+        epoch: the broker epoch; 0 until the process has registered.
+        sessions: the source of session numbers for its follower replicas.
+        refreshed_at: a local time such that all metadata committed before it is applied; -1 for none.
+        leaving: whether a graceful shutdown is in progress.
+        logs: the logs of the current or last process, by partition.
     """
 
-    def __init__(self, cluster: SimulatedCluster, name: str, options: Options, snapshot_every: int) -> None:
-        world: World = cluster.world
+    def __init__(self, cluster: BrokerCluster, name: str, options: Options, snapshot_every: int) -> None:
+        world = cluster.world
         self.name = name
-        self.settings: Settings = cluster.settings
+        self.settings: BrokerSettings = cluster.settings
         self.checks: ClusterChecks = cluster.checks
         self.scheduler = world.scheduler
         self.running = False
@@ -133,20 +102,20 @@ class Broker:
         self.epoch = 0
         self.leaving = False
         self.logs: dict[PartitionKey, ReplicaLog] = {}
-        self.replicas: dict[PartitionKey, Replica] = {}
+        self.replicas: dict[PartitionKey, SimulatedReplica] = {}
         self.lease = Lease(self.settings.lease)
         self.sessions: Iterator[int] = iter(())
         self._world = world
         self._cluster = cluster
-        self._home = Disk(world.scheduler, world.random, Speed())
-        self._data: dict[PartitionKey, Disk] = {}
+        self._home = SimulatedDisk(world.scheduler, world.random, SyncLatency())
+        self._data: dict[PartitionKey, SimulatedDisk] = {}
         self._boot = 1
         self._links = 0
         self._process = 0
         self._forget()
-        self.host = Host(
+        self.host = RaftHost(
             world,
-            cluster.watch,
+            cluster.hooks,
             options,
             snapshot_every,
             cluster.place_of,
@@ -156,10 +125,7 @@ class Broker:
         world.network.attach(self.host.number, self.receive)
 
     def _new_machine(self) -> MetadataMachine:
-        return MetadataMachine(self._cluster.decoded, self._applied)
-
-    def _applied(self, index: int, operation: Operation, outcome: Outcome | MetadataError) -> None:
-        self.checks.entry(index, operation, outcome)
+        return MetadataMachine(self._cluster.decoded, self.checks.entry)
 
     def __repr__(self) -> str:
         return self.name
@@ -168,51 +134,52 @@ class Broker:
 
     @property
     def machine(self) -> MetadataMachine:
-        """The metadata that it has applied."""
+        """The state machine with the metadata that this broker has applied."""
         machine = self.host.machine
         assert isinstance(machine, MetadataMachine)
         return machine
 
     @property
     def now(self) -> int:
-        """The time of its clock."""
+        """The local monotonic time in microseconds."""
         return self.host.clock.monotonic()
 
     def note(self, what: str, *values: object) -> None:
         """Add an event to the trace."""
         self._world.note(what, self.name, *values)
 
-    def report(self, what: str, replica: Replica) -> None:
-        """Report an event that a fault may target."""
-        self._cluster.happened(what, replica)
+    def report(self, what: str, where: PartitionKey) -> None:
+        """Report an event of a replica that may trigger a fault."""
+        self._cluster.happened(what, self, where)
 
     def number_of(self, name: str) -> int:
-        """Return the host of a broker."""
+        """Return the host number of the broker `name`."""
         return self._cluster.brokers[name].host.number
 
     def new_link(self) -> int:
-        """Return a connection number that is higher than all earlier ones, including those of earlier
-        processes."""
+        """Return a connection number above all earlier ones, including those from before a restart."""
         self._links += 1
         return self._links
 
-    def disk_of(self, where: PartitionKey) -> Disk:
+    def disk_of(self, where: PartitionKey) -> SimulatedDisk:
         disk = self._data.get(where)
         if disk is None:
-            disk = self._data[where] = Disk(self._world.scheduler, self._world.random, self.host.disk.speed)
+            disk = self._data[where] = SimulatedDisk(
+                self._world.scheduler, self._world.random, self.host.disk.speed
+            )
         return disk
 
     @property
-    def disks(self) -> list[Disk]:
+    def disks(self) -> list[SimulatedDisk]:
         return list(self._data.values())
 
     def durable_end(self, where: PartitionKey) -> int:
-        """Return the end of a log that survives a power failure."""
+        """Return the end offset that a log would have after a power loss."""
         disk = self._data.get(where)
         return 0 if disk is None else durable_end(disk.durable(LOG), torn=not self.running)
 
     def send(self, target: int, message: Any) -> None:
-        """Send a message to a host, possibly to its own."""
+        """Send a message to a host, which may be the broker's own."""
         if target == self.host.number:
             self.later(0, self._take, target, message)
             return
@@ -221,11 +188,11 @@ class Broker:
             self._world.network.send(self.host.number, target, message)
 
     def later(self, delay: int, action: Callable[..., None], *arguments: Any) -> None:
-        """Run a function after `delay` microseconds of its clock, if its process still runs then."""
+        """Call `action` after `delay` microseconds of local time, unless the process has died by then."""
         self.host.clock.after(delay, self._fire, self._process, action, arguments)
 
     def guarded(self, action: Callable[[], None]) -> Callable[[], None]:
-        """Wrap a function, so that it does nothing after the end of the process."""
+        """Wrap a callback so that it does nothing once the current process has died."""
         process = self._process
         return lambda: self._fire(process, action, ())
 
@@ -240,32 +207,29 @@ class Broker:
     def _run(self, action: Callable[..., None], *arguments: Any) -> None:
         try:
             action(*arguments)
-        except (FuseError, DiskFullError) as error:
+        except (InjectedCrashError, DiskFullError) as error:
             self.note("died", type(error).__name__)
-            if (
-                isinstance(error, FuseError)
-                and self._cluster.watch.power
-                and self._world.random.random() < 0.5
-            ):
-                self.host.lose_power()
-            else:
-                self.host.kill()
+            may_lose_power = isinstance(error, InjectedCrashError) and self._cluster.hooks.power
+            self.host.crash(power=may_lose_power and self._world.random.random() < 0.5)
 
     # -- lifetime
 
     def begun(self) -> None:
-        """The Raft node of its process has started. Read the logs."""
+        """Recover the logs, now that the Raft node of a new process has started."""
         self._process += 1
-        self.incarnation = self._cluster.incarnation_of(self)
+        if self.incarnation.int == 0:  # the first process is already registered in the initial metadata
+            self.incarnation = self._cluster.first_incarnations[self.name]
+        else:
+            self.incarnation = uuid.UUID(int=self._world.random.getrandbits(128))
         self.later(0, self._open)
 
     def _forget(self) -> None:
-        """Drop the memory of the process."""
+        """Reset all in-memory state, as a restart does."""
         self.running = self.leaving = self._stopping = False
         self.epoch = 0
         self.replicas = {}
         self.lease = Lease(self.settings.lease)
-        self.controller: Controller = Controller(self)
+        self.controller: SimulatedController = SimulatedController(self)
         self._ended = Ended.CLEAN
         self._withdrawing: dict[PartitionKey, bool] = {}
         self._withdrawal: int | None = None
@@ -274,7 +238,7 @@ class Broker:
         self._request = self._process << 20
         self._confirmed: list[tuple[int, int, int]] = []
         self.refreshed_at = -1
-        self._agreed: list[Refreshed] = []
+        self._agreed: list[CommitIndexResponse] = []
         self._changed = False
         self._ticks = 0
         self._flushed_at = 0
@@ -303,7 +267,7 @@ class Broker:
             self._run(log.mend, self.guarded(synced))
 
     def found(self) -> None:
-        """Start with a new, empty disk."""
+        """Initialize a new, empty data directory."""
         self._home.replace(_BOOT, [self._boot])
         self._home.sync(lambda: None)
 
@@ -324,7 +288,7 @@ class Broker:
         self._tick()
 
     def gone(self, *, power: bool) -> None:
-        """Its process has ended."""
+        """Handle the death of the process. With `power`, the disks also lose unsynced writes."""
         self._process += 1
         self.checks.gone(self, power=power)
         for disk in (self._home, *self._data.values()):
@@ -336,14 +300,14 @@ class Broker:
         self._forget()
 
     def leave(self) -> None:
-        """Shut down: transfer leaderships first."""
+        """Start a graceful shutdown, which first transfers the leaderships."""
         if self.running and not self.leaving:
             self.note("leave")
             self.leaving = True
             self._left_at = self.now
 
     def _stop(self) -> None:
-        """Everything and the marker of a clean end are on disk, so the process ends."""
+        """Sync all logs, write the clean-shutdown marker, and exit."""
         self._stopping = True
         self.note("stop")
         for replica in self.replicas.values():
@@ -351,26 +315,23 @@ class Broker:
             replica.store_mark()
         waiting = len(self.replicas)
 
-        def marked() -> None:
-            self.host.kill()
-
         def synced() -> None:
             nonlocal waiting
             waiting -= 1
             if waiting <= 0:
                 self._home.replace(_CLEAN, [True])
-                self._home.sync(self.guarded(marked))
+                self._home.sync(self.guarded(self.host.kill))
 
         if not waiting:
             synced()
         for replica in list(self.replicas.values()):
             replica.log.sync(self.guarded(synced))
 
-    def go_on(self) -> None:
-        """A resumed process receives the waiting messages."""
+    def resume(self) -> None:
+        """Resume a suspended process, and run the callbacks and messages that were buffered meanwhile."""
         if not self.host.stopped:
             return
-        self.host.go_on()
+        self.host.resume()
         process = self._process
         deferred, self._deferred = self._deferred, []
         inbox, self._inbox = self._inbox, []
@@ -380,38 +341,34 @@ class Broker:
             self._fire(process, self._take, (source, message))
 
     def wipe(self) -> None:
-        """Replace its disk by an empty one, except for the files of Raft."""
-        if self.host.runs:
-            self.host.kill()
+        """Kill the process and erase its data directory, except for the Raft files."""
+        self.host.kill()
         self.note("wipe")
         for where, disk in self._data.items():
             disk.wipe()
-            self.checks.robbed(self, where)
+            self.checks.lost_synced(self, where)
         self._home.wipe()
         self.logs.clear()
 
     def damage(self, where: PartitionKey) -> bool:
-        """Flip a bit in a batch that was synced long ago, and end the process. Returns False if there is
-        none."""
+        """Kill the process and corrupt a synced batch. Return False if the log has none."""
         records = self._data[where].durable(LOG) if where in self._data else ()
         proven = max((record[1] for record in records if record is not DAMAGED), default=0)
         if proven < 2:
             return False
-        if self.host.runs:
-            self.host.kill()
+        self.host.kill()
         self.note("flip")
         self._data[where].flip(LOG, 1 + int(self._world.random.random() * (proven - 1)))
-        self.checks.robbed(self, where)
+        self.checks.lost_synced(self, where)
         return True
 
     def shorten(self, where: PartitionKey) -> bool:
-        """Silently truncate a log, and end the process. Returns False if there is nothing to lose."""
+        """Kill the process and silently truncate a log. Return False if the log is empty."""
         disk = self._data.get(where)
         length = 0 if disk is None else len(disk.read(LOG))
         if disk is None or length < 2:
             return False
-        if self.host.runs:
-            self.host.kill()
+        self.host.kill()
         kept = 1 + int(self._world.random.random() * (length - 1))
         self.note("shorten", length, kept)
         disk.shorten(LOG, kept)
@@ -421,11 +378,10 @@ class Broker:
     # -- messages
 
     def receive(self, source: int, message: Any) -> None:
-        """Handle a message from the network."""
         if self.host.core is None:
             return
         if self.host.stopped:
-            if len(self._inbox) < _INBOX:
+            if len(self._inbox) < _MAX_BUFFERED_MESSAGES:
                 self._inbox.append((source, message))
             return
         self._run(self._take, source, message)
@@ -445,7 +401,7 @@ class Broker:
 
     def _tick(self) -> None:
         self.later(self.settings.beat // 2, self._tick)
-        self.controller.look()
+        self.controller.poll()
         if self._stopping:
             return
         self._register()
@@ -456,7 +412,7 @@ class Broker:
             self._beat()
         flushing = self.settings.flush_every and self.now >= self._flushed_at + self.settings.flush_every
         for replica in list(self.replicas.values()):
-            replica.look()
+            replica.poll()
             replica.store_mark()
             if flushing:
                 replica.flush()
@@ -467,22 +423,21 @@ class Broker:
 
     @property
     def _proven(self) -> bool:
-        """As in `Sessions`: a restarted broker waits until its leaders have confirmed its replicas."""
+        """Whether heartbeats may start: a restarted broker first waits until its replicas are verified."""
         return self.machine.cluster.registry.alive(self.name) or all(
             replica.proven for replica in self.replicas.values()
         )
 
     def _beat(self) -> None:
-        self._tell_leader(Beat(self.name, self.epoch, self.now, self.leaving))
+        self._send_to_controller(BrokerHeartbeat(self.name, self.epoch, self.now, self.leaving))
 
-    def _tell_leader(self, message: Beat | Refresh) -> None:
+    def _send_to_controller(self, message: BrokerHeartbeat | CommitIndexRequest) -> None:
         core = self.host.core
         leader = None if core is None or core.leader is None else self._cluster.place_of(core.leader)
         if leader is not None:
             self.send(leader, message)
 
-    def _answered(self, source: int, answer: BeatAnswer) -> None:
-        """Handle the answer to a heartbeat."""
+    def _answered(self, source: int, answer: HeartbeatResponse) -> None:
         if answer.result is HeartbeatResult.CONFIRMED:
             self._confirmed.append((answer.applied, answer.broker_epoch, answer.sent))
             if not self._changed:  # otherwise a leader may have to step down first
@@ -502,10 +457,10 @@ class Broker:
     # -- metadata
 
     def refresh(self) -> None:
-        """Request the current commit index of the metadata; `refreshed_at` follows from the answer."""
-        self._tell_leader(Refresh(self.now))
+        """Ask the controller for the metadata commit index. The response advances `refreshed_at`."""
+        self._send_to_controller(CommitIndexRequest(self.now))
 
-    def _refreshed(self, source: int, refreshed: Refreshed) -> None:
+    def _refreshed(self, source: int, refreshed: CommitIndexResponse) -> None:
         self._agreed.append(refreshed)
         self._note_refreshed()
 
@@ -515,22 +470,22 @@ class Broker:
             self._agreed = [each for each in self._agreed if each.agreed > self.machine.index]
             self.refreshed_at = max(self.refreshed_at, *applied)
             for replica in self.replicas.values():
-                replica.answer_questions()
+                replica.answer_cursor_reads()
 
     def changed(self) -> None:
-        """Metadata was applied. Process it after a short delay."""
+        """Schedule the reaction to newly applied metadata, after a short random delay."""
         if self.running and not self._changed:
             self._changed = True
-            self.later(int(self._world.random.random() * self.settings.reaction), self._look)
+            self.later(int(self._world.random.random() * self.settings.reaction), self._handle_metadata)
 
-    def _look(self) -> None:
+    def _handle_metadata(self) -> None:
         self._changed = False
         if self._stopping:
             return
         state = self.machine.cluster
         record = state.brokers.get(self.name)
         if record is None or record.incarnation != self.incarnation:
-            if self.epoch:  # a late effect of a request of an earlier process
+            if self.epoch:  # a delayed registration of an earlier process has been applied
                 self.epoch = 0
                 self.lease.registered(0)
             return
@@ -559,7 +514,7 @@ class Broker:
             if state.stream_by_id(where[0]) is None or where not in here:
                 del self._data[where], self.logs[where]
 
-    def _replica(self, where: PartitionKey) -> Replica:
+    def _replica(self, where: PartitionKey) -> SimulatedReplica:
         replica = self.replicas.get(where)
         if replica is None:
             disk = self.disk_of(where)
@@ -567,11 +522,11 @@ class Broker:
                 self.logs[where] = ReplicaLog(disk)
             mark = disk.read("mark")
             known = mark[0] if mark and mark[0] is not DAMAGED else -1
-            replica = self.replicas[where] = Replica(self, where, self.logs[where], known)
+            replica = self.replicas[where] = SimulatedReplica(self, where, self.logs[where], known)
         return replica
 
     def _register(self) -> None:
-        """Propose what the metadata must contain: its registration, and the losses of its disk."""
+        """Propose this broker's registration and any pending withdrawal of replicas, unless in flight."""
         if not self.epoch:
             record = self.machine.cluster.brokers.get(self.name)
             if record is not None and record.incarnation == self.incarnation:
@@ -594,16 +549,16 @@ class Broker:
                     for where in wheres:
                         self._withdrawing.pop(where, None)
                         if lost and where in self.logs:
-                            self.logs[where].forgive()
+                            self.logs[where].clear_loss()
 
             withdrawal = WithdrawReplicas(self.name, self.epoch, wheres, lost)
             self._withdrawal = self.request(withdrawal, on_answer)
 
     def withdraw(self, where: PartitionKey) -> None:
-        """A replica cannot take the role that the metadata assigns."""
+        """Withdraw a replica that cannot take the role that the metadata assigns to it."""
         self._withdrawing.setdefault(where, False)
 
-    def _state_positions(self, source: int, question: Question) -> None:
+    def _state_positions(self, source: int, question: LogEndRequest) -> None:
         found = {}
         for where in question.partitions:
             stream = self.machine.cluster.stream_by_id(where[0])
@@ -611,75 +566,76 @@ class Broker:
             if log is not None and stream is not None and not stream.partitions[where[1]].leader:
                 found[where] = Position(log.last_epoch, log.next_offset, log.synced_offset, log.lost)
         if found and self.epoch:
-            self.send(source, Positions(self.name, self.epoch, found))
+            self.send(source, LogEndResponse(self.name, self.epoch, found))
 
     # -- proposals
 
-    def request(self, operation: Operation, tell: Callable[[object], None]) -> int:
-        """Send an operation to the controller. `tell` gets the outcome, or None if it is unknown. Returns the
-        number of the request, which is then removed."""
+    def request(self, operation: Operation, on_result: Callable[[object], None]) -> int:
+        """Send an operation to the controller, and return the number of the request.
+
+        `on_result` receives the outcome, or None if it is unknown.
+        """
         self._request += 1
         number = self._request
-        self._requests[number] = tell
+        self._requests[number] = on_result
         core = self.host.core
         leader = None if core is None or core.leader is None else self._cluster.place_of(core.leader)
         if leader is not None:
-            self.send(leader, Propose(number, operation.encode()))
+            self.send(leader, ProposalRequest(number, operation.encode()))
         timeout = self.settings.timeout if leader is not None else self.settings.tick
         self.later(timeout, self._resolve, number, None)
         return number
 
-    def _proposed(self, source: int, propose: Propose) -> None:
+    def _proposed(self, source: int, propose: ProposalRequest) -> None:
         process = self._process
 
         def on_answer(index: int | None) -> None:
             if index is not None and process == self._process:
-                self.send(source, Proposed(propose.number, self.machine.outcome))
+                self.send(source, ProposalResponse(propose.number, self.machine.outcome))
 
         if not self.host.propose(propose.data, on_answer):
-            self.send(source, Proposed(propose.number, None))
+            self.send(source, ProposalResponse(propose.number, None))
 
-    def _on_proposed(self, source: int, proposed: Proposed) -> None:
+    def _on_proposed(self, source: int, proposed: ProposalResponse) -> None:
         self._resolve(proposed.number, proposed.outcome)
 
     def _resolve(self, number: int, outcome: object) -> None:
-        tell = self._requests.pop(number, None)
-        if tell is not None:
-            tell(outcome)
+        on_result = self._requests.pop(number, None)
+        if on_result is not None:
+            on_result(outcome)
 
     # -- Raft
 
     def answered(self, read: object, index: int) -> None:
-        """A majority has confirmed that this broker leads. `index` is the commit index at the time of the
-        question."""
-        if isinstance(read, Barrier):
+        """Continue after a majority has confirmed this Raft leader. `index` is the read index."""
+        if isinstance(read, HeartbeatBarrier):
             self.controller.confirmed(read)
-        elif isinstance(read, Asked):
-            self.send(read.source, Refreshed(read.refresh.sent, index))
+        elif isinstance(read, CommitIndexBarrier):
+            self.send(read.source, CommitIndexResponse(read.refresh.sent, index))
 
 
 def _nothing(outcome: object) -> None:
-    """The outcome of a registration is visible in the metadata."""
+    """Ignore the outcome of a registration, which is visible in the metadata anyway."""
 
 
-_FOR_REPLICAS: dict[type, Callable[[Replica, int, Any], None]] = {
-    ToLeader: Replica.stated,
-    FromLeader: Replica.received,
-    Publish: Replica.publish,
-    PublishAll: Replica.publish_all,
-    Request: lambda replica, _, request: request.take(replica, request.publish),
-    Copy: Replica.copied,
-    Fetch: Replica.fetch,
-    FetchCursor: Replica.cursor,
+_FOR_REPLICAS: dict[type, Callable[[SimulatedReplica, int, Any], None]] = {
+    FollowerMessage: SimulatedReplica.stated,
+    LeaderMessage: SimulatedReplica.received,
+    PublishRequest: SimulatedReplica.publish,
+    PublishSequence: SimulatedReplica.publish_all,
+    DirectPublishRequest: lambda replica, _, request: request.take(replica, request.publish),
+    NatsCopy: SimulatedReplica.copied,
+    ReadRequest: SimulatedReplica.fetch,
+    CursorRequest: SimulatedReplica.cursor,
 }
-_FOR_BROKERS: dict[type, Callable[[Broker, int, Any], None]] = {
-    Beat: lambda broker, source, message: broker.controller.beat(source, message),
-    BeatAnswer: Broker._answered,
-    Refresh: lambda broker, source, message: broker.controller.refresh(source, message),
-    Refreshed: Broker._refreshed,
-    Propose: Broker._proposed,
-    Proposed: Broker._on_proposed,
-    Question: Broker._state_positions,
-    Positions: lambda broker, source, message: broker.controller.positions(message),
+_FOR_BROKERS: dict[type, Callable[[SimulatedBroker, int, Any], None]] = {
+    BrokerHeartbeat: lambda broker, source, message: broker.controller.beat(source, message),
+    HeartbeatResponse: SimulatedBroker._answered,
+    CommitIndexRequest: lambda broker, source, message: broker.controller.refresh(source, message),
+    CommitIndexResponse: SimulatedBroker._refreshed,
+    ProposalRequest: SimulatedBroker._proposed,
+    ProposalResponse: SimulatedBroker._on_proposed,
+    LogEndRequest: SimulatedBroker._state_positions,
+    LogEndResponse: lambda broker, source, message: broker.controller.positions(message),
 }
-"""The handlers of messages. All others are for Raft."""
+"""The message handlers of a broker. Messages of all other types go to Raft."""

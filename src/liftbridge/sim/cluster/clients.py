@@ -1,33 +1,37 @@
 """The clients of a simulated cluster: producers, consumers, and users of cursors.
 
 NATS delivers a message to every subscriber, so a message reaches every broker that believes it is the leader.
-A client without an answer sends again, or gives up. Each record has a unique number, so its way can be
-followed.
+A client without a response retries or gives up. Each record has a unique number, so the checks can trace it.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.replication.leader import Leader
-from liftbridge.sim.cluster.messages import Ack, Cursor, Fetch, FetchCursor, Fetched, Publish, PublishAll
-from liftbridge.sim.cluster.replica import PRODUCER
-from liftbridge.sim.world import MILLISECOND
-
-if TYPE_CHECKING:
-    from liftbridge.sim.cluster.cluster import SimulatedCluster
+from liftbridge.sim.cluster.cluster import SimulatedCluster
+from liftbridge.sim.cluster.messages import (
+    CursorRequest,
+    CursorResponse,
+    PublishAck,
+    PublishRequest,
+    PublishSequence,
+    ReadRequest,
+    ReadResponse,
+)
+from liftbridge.sim.cluster.replica import RECORDS_PER_PRODUCER
+from liftbridge.sim.scheduler import MILLISECOND
 
 _TIMEOUT = 400 * MILLISECOND
 _RECORDS_PER_READ = (1, 1, 5, 20, 50)  # messages that a broker receives in one read
 
 
-class Client:
-    """A client that sends messages to brokers and receives answers.
+class SimulatedClient:
+    """The base class of simulated clients, each of which has a host of its own.
 
     Attributes:
-        number: of its host.
-        name: a number, which its records contain.
+        number: the number of its host.
+        name: the client's id, from which its record numbers are derived.
         where: the partition that it uses.
     """
 
@@ -40,7 +44,7 @@ class Client:
         cluster.world.network.attach(self.number, self.receive)
 
     def receive(self, source: int, message: Any) -> None:
-        """Handle an answer."""
+        """Handle a response from the host `source`."""
         raise NotImplementedError
 
     def request(self) -> int:
@@ -48,13 +52,13 @@ class Client:
         self._requests += 1
         return self._requests
 
-    def some(self, most: int) -> int:
-        """Return a random time."""
+    def random_delay(self, most: int) -> int:
+        """Return a random delay below `most`."""
         return int(self.cluster.world.random.random() * most)
 
 
-class Producer(Client):
-    """Publishes records, one after the other or several at a time.
+class SimulatedProducer(SimulatedClient):
+    """A simulated client that publishes records, one message at a time or pipelined.
 
     Attributes:
         depth: maximum number of unanswered messages.
@@ -83,9 +87,9 @@ class Producer(Client):
         self.checks_cursor = checks_cursor
         self._last = 0
         self._next_offset = 0
-        # By attempt: the records, number of earlier attempts, number of earlier acks, and the unclean epoch
-        # at that time.
-        self._sent: dict[int, tuple[Publish, int, int, int]] = {}
+        # By attempt number: the message, its earlier attempts, and the highest acked offset and the unclean
+        # epoch when it was first sent.
+        self._sent: dict[int, tuple[PublishRequest, int, int, int]] = {}
         self._acked_to = -1
         self._unclean = 0
         self._floor = 0
@@ -93,7 +97,7 @@ class Producer(Client):
         self._later(self.pause, self._next)
 
     def _later(self, most: int, action: Any, *arguments: Any) -> None:
-        self.cluster.world.scheduler.after(self.some(most), action, *arguments)
+        self.cluster.world.scheduler.after(self.random_delay(most), action, *arguments)
 
     def _next(self) -> None:
         self._later(2 * self.pause, self._next)
@@ -108,21 +112,21 @@ class Producer(Client):
     def publish(self, policy: str, count: int = 1) -> None:
         """Publish the given number of records as one message."""
         random = self.cluster.world.random
-        first = self.name * PRODUCER + self._last + 1
+        first = self.name * RECORDS_PER_PRODUCER + self._last + 1
         self._last += count
         self.cluster.operations += count
         expected = self._next_offset if policy == "all" and random.random() < 0.1 else -1
-        unclean = self.cluster.checks.stories[self.where].unclean
+        unclean = self.cluster.checks.histories[self.where].unclean
         if unclean != self._unclean:
             self._unclean, self._acked_to, self._floor = unclean, -1, 0
-        publish = Publish(self.where, 0, tuple(range(first, first + count)), policy, expected)
+        publish = PublishRequest(self.where, 0, tuple(range(first, first + count)), policy, expected)
         self._send(publish, 0, self._acked_to, unclean)
 
-    def _send(self, publish: Publish, tries: int, after: int, unclean: int) -> None:
+    def _send(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> None:
         self.deliver(self.attempt(publish, tries, after, unclean))
 
-    def attempt(self, publish: Publish, tries: int, after: int, unclean: int) -> Publish:
-        """Return a copy of a message with the number of a new attempt, whose ack is expected from now on."""
+    def attempt(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> PublishRequest:
+        """Return a copy of a message with a new attempt number, and start waiting for its ack."""
         number = self.request()
         publish = publish._replace(number=number)
         if publish.policy != "none":
@@ -130,8 +134,8 @@ class Producer(Client):
             self.cluster.world.scheduler.after(_TIMEOUT, self._give_up, number)
         return publish
 
-    def deliver(self, message: Publish | PublishAll) -> None:
-        """Send something to all brokers that believe they are the leader, as NATS does."""
+    def deliver(self, message: PublishRequest | PublishSequence) -> None:
+        """Send a message to all brokers that believe they are the leader, as NATS does."""
         for broker in self.cluster.leaders(self.where):
             self.cluster.world.network.send(self.number, broker.host.number, message)
 
@@ -144,11 +148,10 @@ class Producer(Client):
             self._send(publish, tries + 1, after, unclean)
 
     def receive(self, source: int, message: Any) -> None:
-        """Handle an ack, a refusal or the answer to a cursor request."""
-        if isinstance(message, Cursor):
+        if isinstance(message, CursorResponse):
             self._cursor(message)
             return
-        assert isinstance(message, Ack)
+        assert isinstance(message, PublishAck)
         sent = self._sent.get(message.number)
         if sent is None:
             return
@@ -158,46 +161,47 @@ class Producer(Client):
             return
         del self._sent[message.number]
         self.acked += 1
-        self.cluster.acked(message, publish)
+        self.cluster.count_ack()
         self._next_offset = message.offset + len(publish.records)
         if publish.policy != "all":
             return
-        if not unclean == self._unclean == self.cluster.checks.stories[self.where].unclean:
+        history = self.cluster.checks.histories[self.where]
+        if not unclean == self._unclean == history.unclean:
             return
+        if history.forced and history.unclean:
+            return  # an isolated leader that is alone in its ISR keeps acking after a forced election
         if message.offset <= after:
-            self.cluster.checks.fail(f"J-09: {message.offset} was sent after {after} was acked")
+            self.cluster.checks.fail(
+                f"J-09: a message sent after the ack of {after} is stored at {message.offset}"
+            )
         self._acked_to = max(self._acked_to, message.offset)
         self._floor = max(self._floor, publish.records[-1])
         self.ask()
 
     def ask(self) -> None:
-        """Request the newest record, like a cursor, from a broker that believes it is the leader."""
+        """Request this producer's newest record from a leader, which models a cursor read."""
         leaders = self.cluster.leaders(self.where)
         if not leaders or not self.checks_cursor:
             return
         self.cluster.operations += 1
         number = self.request()
-        story = self.cluster.checks.stories[self.where]
-        self._asked = {number: (self._floor, story.unclean)}
+        history = self.cluster.checks.histories[self.where]
+        self._asked = {number: (self._floor, history.unclean)}
         broker = self.cluster.world.random.choice(leaders)
         self.cluster.world.network.send(
-            self.number, broker.host.number, FetchCursor(self.where, number, self.name)
+            self.number, broker.host.number, CursorRequest(self.where, number, self.name)
         )
 
-    def _cursor(self, cursor: Cursor) -> None:
+    def _cursor(self, cursor: CursorResponse) -> None:
         least, unclean = self._asked.pop(cursor.number, (0, 0))
-        if unclean != self.cluster.checks.stories[self.where].unclean:
+        if unclean != self.cluster.checks.histories[self.where].unclean:
             return
         if cursor.record < least and not self.cluster.checks.may_be_removed(self.where, least):
             self.cluster.checks.fail(f"J-18: a cursor is at {cursor.record}, it was set to {least} before")
 
 
-class Consumer(Client):
-    """Reads committed records from changing brokers, and continues after the last one.
-
-    Attributes:
-        position: the next offset to read.
-    """
+class SimulatedConsumer(SimulatedClient):
+    """A simulated client that reads committed records from random replicas. `position` is its next offset."""
 
     def __init__(self, cluster: SimulatedCluster, name: int, where: PartitionKey, *, pause: int) -> None:
         super().__init__(cluster, name, where)
@@ -205,15 +209,15 @@ class Consumer(Client):
         self._pause = pause
         self._waits = 0
         self._unclean = 0
-        cluster.world.scheduler.after(self.some(pause), self._next)
+        cluster.world.scheduler.after(self.random_delay(pause), self._next)
 
     def _next(self) -> None:
-        self.cluster.world.scheduler.after(self.some(2 * self._pause), self._next)
-        story = self.cluster.checks.stories[self.where]
-        if story.unclean != self._unclean or story.losses_unknown:
-            # Some records that it has read may be lost, which was recorded.
-            self._unclean = story.unclean
-            self.position = min(self.position, len(story.exposed))
+        self.cluster.world.scheduler.after(self.random_delay(2 * self._pause), self._next)
+        history = self.cluster.checks.histories[self.where]
+        if history.unclean != self._unclean or history.losses_unknown:
+            # An unclean election may have lost records that this consumer has already read.
+            self._unclean = history.unclean
+            self.position = min(self.position, len(history.exposed))
             self._waits = 0
         brokers = [broker for broker in self.cluster.brokers.values() if self.where in broker.replicas]
         if not brokers:
@@ -221,22 +225,15 @@ class Consumer(Client):
         broker = self.cluster.world.random.choice(brokers)
         self._waits = self.request()
         self.cluster.world.network.send(
-            self.number, broker.host.number, Fetch(self.where, self._waits, self.position)
+            self.number, broker.host.number, ReadRequest(self.where, self._waits, self.position)
         )
 
     def receive(self, source: int, message: Any) -> None:
-        """Handle records."""
-        assert isinstance(message, Fetched)
-        story = self.cluster.checks.stories[self.where]
-        if message.number != self._waits or story.unclean != self._unclean or story.losses_unknown:
+        assert isinstance(message, ReadResponse)
+        history = self.cluster.checks.histories[self.where]
+        if message.number != self._waits or history.unclean != self._unclean or history.losses_unknown:
             return
         self._waits = 0
         if message.offset not in (self.position, message.log_start):
             self.cluster.checks.fail(f"J-04: {message.offset} follows {self.position - 1}")
         self.position = message.offset + len(message.records)
-
-
-def leads(broker: Any, where: PartitionKey) -> bool:
-    """Whether a broker believes it leads a partition."""
-    replica = broker.replicas.get(where)
-    return replica is not None and isinstance(replica.role, Leader) and not replica.role.retired

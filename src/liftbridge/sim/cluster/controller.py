@@ -1,56 +1,56 @@
 """The controller of a simulated cluster: it receives heartbeats and proposes what `Control` returns.
 
-A broker acts as the controller while it leads Raft and has applied an entry of its own term. So it knows
-everything that was agreed on before. It confirms a heartbeat only after a majority has confirmed, since the
-heartbeat arrived, that it still leads. Otherwise a controller that was disconnected or paused could confirm
-leases while another one fences the same brokers.
+A broker acts as the controller while it is the Raft leader and has applied an entry of its own term, so that
+it knows all committed metadata. It confirms a heartbeat only after a majority has confirmed its leadership
+since the heartbeat arrived. Otherwise a disconnected or suspended controller could extend leases while its
+successor fences the same brokers.
 
 Invariant: each leadership has its own `Control`.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from liftbridge.core.metadata.controller_decisions import Control, HeartbeatResult
 from liftbridge.core.metadata.operations import Operation
-from liftbridge.sim.cluster.messages import Beat, BeatAnswer, Positions, Question, Refresh
+from liftbridge.sim.cluster.context import BrokerContext
+from liftbridge.sim.cluster.messages import (
+    BrokerHeartbeat,
+    CommitIndexRequest,
+    HeartbeatResponse,
+    LogEndRequest,
+    LogEndResponse,
+)
 
-if TYPE_CHECKING:
-    from liftbridge.sim.cluster.broker import Broker
 
-
-class Barrier(NamedTuple):
-    """Heartbeats that wait until a majority has confirmed the controller, with their answers."""
+class HeartbeatBarrier(NamedTuple):
+    """Heartbeat responses that are held until a majority has confirmed the controller's leadership."""
 
     control: Control
-    answers: tuple[tuple[int, BeatAnswer], ...]
+    answers: tuple[tuple[int, HeartbeatResponse], ...]
 
 
-class Asked(NamedTuple):
-    """A broker that waits for the same confirmation, to learn the commit index."""
+class CommitIndexBarrier(NamedTuple):
+    """A broker's request for the commit index, held until a majority has confirmed the controller."""
 
     source: int
-    refresh: Refresh
+    refresh: CommitIndexRequest
 
 
-class Controller:
-    """The controller part of a broker, active while it leads Raft.
+class SimulatedController:
+    """The controller role of a simulated broker. `control` is None unless the broker is the Raft leader."""
 
-    Attributes:
-        control: the decisions; None if this broker is not the controller.
-    """
-
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: BrokerContext) -> None:
         self.control: Control | None = None
         self._broker = broker
         self._term = 0
-        self._answers: list[tuple[int, BeatAnswer]] = []
+        self._answers: list[tuple[int, HeartbeatResponse]] = []
         self._waiting = False
         self._asked_at = 0.0
 
-    def look(self) -> None:
-        """Periodically start or stop to act as controller, and propose due operations."""
+    def poll(self) -> None:
+        """Take or give up the controller role, and propose the operations that are due."""
         broker = self._broker
         core = broker.host.core
         if core is None or not core.leads_durably or broker.machine.index < _start(broker):
@@ -67,7 +67,7 @@ class Controller:
         if now >= self._asked_at + broker.settings.beat:
             self._asked_at = now
             for name, partitions in self.control.wanted().items():
-                broker.send(broker.number_of(name), Question(partitions))
+                broker.send(broker.number_of(name), LogEndRequest(partitions))
             self._ask()
 
     def _end(self) -> None:
@@ -86,13 +86,12 @@ class Controller:
         if not broker.host.propose(operation.encode(), on_answer):
             control.resolved(operation, broker.now)
 
-    def beat(self, source: int, beat: Beat) -> None:
-        """Handle a heartbeat."""
+    def beat(self, source: int, beat: BrokerHeartbeat) -> None:
         if self.control is None:
             return
         broker = self._broker
         result = self.control.heartbeat(beat.broker, beat.broker_epoch, broker.now, leaving=beat.leaving)
-        answer = BeatAnswer(beat.broker_epoch, beat.sent, result, broker.machine.index)
+        answer = HeartbeatResponse(beat.broker_epoch, beat.sent, result, broker.machine.index)
         if result is HeartbeatResult.CONFIRMED:
             self._answers.append((source, answer))
         else:
@@ -103,33 +102,33 @@ class Controller:
         core = self._broker.host.core
         if not self._answers or self._waiting or core is None or self.control is None:
             return
-        if core.read_index(Barrier(self.control, tuple(self._answers))):
+        if core.read_index(HeartbeatBarrier(self.control, tuple(self._answers))):
             self._answers.clear()
             self._waiting = True
             self._broker.host.work()
 
-    def confirmed(self, barrier: Barrier) -> None:
-        """A majority has confirmed it."""
+    def confirmed(self, barrier: HeartbeatBarrier) -> None:
+        """Send the heartbeat responses that were waiting for the leadership confirmation."""
         self._waiting = False
         if barrier.control is self.control:
             for source, answer in barrier.answers:
                 self._broker.send(source, answer)
 
-    def refresh(self, source: int, refresh: Refresh) -> None:
-        """A broker requests the commit index."""
+    def refresh(self, source: int, refresh: CommitIndexRequest) -> None:
+        """Handle a broker's request for the commit index."""
         host = self._broker.host
-        if host.core is not None and host.core.read_index(Asked(source, refresh)):
+        if host.core is not None and host.core.read_index(CommitIndexBarrier(source, refresh)):
             host.work()
 
-    def positions(self, positions: Positions) -> None:
-        """A broker has reported positions."""
+    def positions(self, positions: LogEndResponse) -> None:
+        """Handle a broker's report of its log ends."""
         if self.control is not None:
             self.control.stated(positions.broker, positions.broker_epoch, positions.positions)
             for where in positions.positions:
                 self._broker.checks.stated(where, positions.broker)
 
 
-def _start(broker: Broker) -> int:
+def _start(broker: BrokerContext) -> int:
     core = broker.host.core
     assert core is not None and core.leadership is not None
     return core.leadership.start

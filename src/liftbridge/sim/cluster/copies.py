@@ -1,20 +1,21 @@
-"""Checks that the committed log of a partition has each message once, whatever was sent again.
+"""Checks that the committed log of a partition has each message only once, despite retries.
 
-Only messages with an id or a place count, and those that a leader has stored directly; others may be stored
-as often as they are sent. The messages of a lane are in order, and none is missing that its publisher waited
-for. What retention has removed may come again, because a replica that is filled later cannot know it.
+This applies to messages with an id or a producer sequence number, and to those that a leader has stored
+directly; others may be stored as often as they are sent. The numbered messages of a producer must be in
+order, without a gap for which the producer still awaits an ack. A message that retention has removed may be
+stored again, because a replica that was filled later cannot know it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from liftbridge.sim.cluster.replica_log import Stored
-from liftbridge.sim.world import Violation
+from liftbridge.sim.cluster.replica_log import SimulatedBatch
+from liftbridge.sim.world import InvariantViolation
 
 
-class Committed:
-    """The committed messages of a partition that must be there once.
+class UniqueMessageCheck:
+    """The committed messages of a partition that must not be stored a second time.
 
     Attributes:
         removed: offset before which retention has removed messages on some replica.
@@ -24,25 +25,25 @@ class Committed:
     def __init__(self) -> None:
         self.removed = 0
         self.direct: set[int] = set()
-        self._batches: list[Stored] = []
+        self._batches: list[SimulatedBatch] = []
         self._offsets: dict[int, int] = {}  # by the first record of a message
-        self._numbers: dict[int, int] = {}  # of the last message, by lane
+        self._numbers: dict[int, int] = {}  # the last sequence number of each producer
 
-    def add(self, batches: Iterable[Stored]) -> None:
-        """Add batches that are committed now. Raises Violation."""
+    def add(self, batches: Iterable[SimulatedBatch]) -> None:
+        """Add batches that are committed now. Raises InvariantViolation."""
         for batch in batches:
             if not (batch.message_id or batch.place or self.direct.intersection(batch.records[:1])):
                 continue
             record, place = batch.records[0], batch.place
             before = self._offsets.get(record, -1)
             if before >= self.removed:
-                raise Violation(f"J-08: {record} is stored at {before}, and again at {batch.first}")
+                raise InvariantViolation(f"J-08: {record} is stored at {before}, and again at {batch.first}")
             if place is not None:
                 last = self._numbers.get(place.producer, -1)
                 follows = place.number == last + 1 or (place.number > last and not place.unacked)
                 if before < 0 and not follows:
-                    raise Violation(
-                        f"J-09: {place} is at {batch.first}, behind the number {last} of its lane"
+                    raise InvariantViolation(
+                        f"J-09: {place} is at {batch.first}, but its producer's previous number is {last}"
                     )
                 self._numbers[place.producer] = place.number
             self._offsets[record] = batch.first

@@ -1,12 +1,11 @@
-"""The tables that tell a leader which messages its log has, so that a copy is not stored again.
+"""The deduplication tables of a simulated replica, which keep a retried message from being stored twice.
 
-A publisher marks its messages in one of two ways. An *id* names a message. A *place* is a number in a lane of
-the publisher, which also shows that an earlier message is missing. Each replica has both tables. They are
-filled from the batches of its log, truncated with it, and built again when a process reads it.
+A producer marks its messages either with a unique id, or with a sequence number, which also reveals that an
+earlier message is missing. A *lane* is one such sequence. Each replica has a table for both. The tables are
+filled from the batches of the log, truncated with it, and rebuilt at startup. A run is too short for entries
+to expire, so times are ignored.
 
-A run is too short to forget what is old, so times have no effect.
-
-Invariant: the tables have what the log has, and nothing else.
+Invariant: the tables contain exactly the messages of the log.
 """
 
 from __future__ import annotations
@@ -16,16 +15,16 @@ from typing import Final, NamedTuple
 NEXT: Final = -1
 """The message is new, and may be stored."""
 GAP: Final = -2
-"""An earlier message of the lane is missing, and its publisher waits for an ack of it."""
+"""An earlier message of the same producer is missing, and the producer still waits for its ack."""
 
 
-class Place(NamedTuple):
-    """The place of a message in a lane of its publisher.
+class SequencePosition(NamedTuple):
+    """The position of a message in the numbered sequence of its producer.
 
     Attributes:
-        producer: a random number that names the lane.
-        number: of the message, from 0 on.
-        unacked: how many older messages of the lane waited for an ack when this copy was sent.
+        producer: the random id of the sequence.
+        number: the sequence number, from 0.
+        unacked: how many earlier messages were still waiting for an ack when this attempt was sent.
     """
 
     producer: int
@@ -33,7 +32,7 @@ class Place(NamedTuple):
     unacked: int
 
 
-class MessageIds:
+class MessageIdTable:
     """The ids of the messages in a log, with their offsets."""
 
     __slots__ = ("_offsets",)
@@ -46,7 +45,7 @@ class MessageIds:
         return self._offsets.get(message_id, NEXT)
 
     def add(self, message_id: int, offset: int, timestamp: int) -> None:
-        """Add a message that follows all others."""
+        """Record a message that was appended to the log."""
         self._offsets[message_id] = offset
 
     def truncate(self, offset: int) -> None:
@@ -54,8 +53,8 @@ class MessageIds:
         _truncate(self._offsets, offset)
 
 
-class Producers:
-    """The lanes that have messages in a log, with the offsets of these messages."""
+class ProducerSequenceTable:
+    """The offsets of the numbered messages in a log, by producer and sequence number."""
 
     __slots__ = ("_lanes",)
 
@@ -65,8 +64,8 @@ class Producers:
     def find(self, producer: int, number: int, unacked: int, now: int) -> int:
         """Return the offset of a message, or NEXT or GAP.
 
-        Missing messages are no gap if their publisher waits for none of them. They were acked by a leader
-        that lost them, or given up, and are never stored behind a later one.
+        Missing messages are not a gap if the producer awaits none of them. Such messages were abandoned, or
+        acked by a leader that lost them, and are never stored after a later one.
         """
         lane = self._lanes.get(producer)
         if lane is None:
@@ -78,7 +77,7 @@ class Producers:
         return NEXT if number == last + 1 or (number > last and not unacked) else GAP
 
     def add(self, producer: int, number: int, unacked: int, offset: int, timestamp: int) -> None:
-        """Add a message that follows all others."""
+        """Record a message that was appended to the log."""
         self._lanes.setdefault(producer, {})[number] = offset
 
     def truncate(self, offset: int) -> None:
@@ -90,7 +89,7 @@ class Producers:
 
 
 def _truncate(offsets: dict[int, int], offset: int) -> None:
-    """Remove the last offsets down to the given one."""
+    """Remove the entries whose offset is at least `offset`. They are the last ones in `offsets`."""
     while offsets:
         key, last = offsets.popitem()
         if last < offset:

@@ -14,11 +14,11 @@ from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.raft import Entry, EntryKind
 from liftbridge.protocol.metadata_errors import MetadataError
 
-_PLACE = struct.Struct("<QQ")
+_SNAPSHOT_HEADER = struct.Struct("<QQ")
 
 
-class Decoded:
-    """Decoded operations by their encoding, so that each one is decoded only once in a run."""
+class OperationCache:
+    """A cache of decoded metadata operations, shared by all brokers of a run."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, Operation] = {}
@@ -31,7 +31,7 @@ class Decoded:
 
 
 class MetadataMachine:
-    """The metadata after the entry `index`.
+    """The Raft state machine of a simulated broker, which holds the cluster metadata.
 
     Attributes:
         index, term: those of the last applied entry.
@@ -44,7 +44,7 @@ class MetadataMachine:
     """
 
     def __init__(
-        self, decoded: Decoded, applied: Callable[[int, Operation, Outcome | MetadataError], None]
+        self, decoded: OperationCache, applied: Callable[[int, Operation, Outcome | MetadataError], None]
     ) -> None:
         self.index = 0
         self.term = 0
@@ -65,10 +65,8 @@ class MetadataMachine:
         self._applied(entry.index, operation, self.outcome)
 
     def state(self) -> bytes:
-        """Return the state for `restore`."""
-        return _PLACE.pack(self.index, self.term) + self.cluster.snapshot()
+        return _SNAPSHOT_HEADER.pack(self.index, self.term) + self.cluster.snapshot()
 
     def restore(self, state: bytes) -> None:
-        """Replace the state by one from `state`."""
-        self.index, self.term = _PLACE.unpack_from(state)
-        self.cluster.restore(state[_PLACE.size :])
+        self.index, self.term = _SNAPSHOT_HEADER.unpack_from(state)
+        self.cluster.restore(state[_SNAPSHOT_HEADER.size :])

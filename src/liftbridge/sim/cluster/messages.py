@@ -15,14 +15,14 @@ from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.messages import FetchPosition, ToFollower
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.sim.cluster.known_messages import Place
-from liftbridge.sim.cluster.replica_log import Stored
+from liftbridge.sim.cluster.known_messages import SequencePosition
+from liftbridge.sim.cluster.replica_log import SimulatedBatch
 
 OUT_OF_ORDER: Final = "an earlier message of the lane is missing"
-"""The reason of a refusal after which a publisher sends everything without an ack again."""
+"""The refusal that makes a producer resend all its unacked messages in order."""
 
 
-class Beat(NamedTuple):
+class BrokerHeartbeat(NamedTuple):
     """A heartbeat to the controller; `sent` is the time of the sender's clock."""
 
     broker: str
@@ -31,8 +31,8 @@ class Beat(NamedTuple):
     leaving: bool
 
 
-class BeatAnswer(NamedTuple):
-    """The answer to a heartbeat, for a broker that has applied the metadata up to the given index."""
+class HeartbeatResponse(NamedTuple):
+    """The response to a heartbeat. It counts once the broker has applied the metadata up to `applied`."""
 
     broker_epoch: int
     sent: int
@@ -40,46 +40,46 @@ class BeatAnswer(NamedTuple):
     applied: int
 
 
-class Refresh(NamedTuple):
+class CommitIndexRequest(NamedTuple):
     """A request for the commit index of the metadata; `sent` is the time of the sender's clock."""
 
     sent: int
 
 
-class Refreshed(NamedTuple):
-    """The answer: the index up to which everything has to be applied."""
+class CommitIndexResponse(NamedTuple):
+    """The response to a `CommitIndexRequest`; `agreed` is the commit index of the metadata."""
 
     sent: int
     agreed: int
 
 
-class Question(NamedTuple):
-    """The controller requests positions."""
+class LogEndRequest(NamedTuple):
+    """The controller's request for the log ends of a broker's replicas."""
 
     partitions: Sequence[PartitionKey]
 
 
-class Positions(NamedTuple):
+class LogEndResponse(NamedTuple):
     broker: str
     broker_epoch: int
     positions: Mapping[PartitionKey, Position]
 
 
-class Propose(NamedTuple):
+class ProposalRequest(NamedTuple):
     """A request to propose an operation."""
 
     number: int
     data: bytes
 
 
-class Proposed(NamedTuple):
-    """The answer with the outcome; None if the asked broker is not the controller."""
+class ProposalResponse(NamedTuple):
+    """The outcome of a `ProposalRequest`; None if the broker that was asked is not the controller."""
 
     number: int
     outcome: Outcome | MetadataError | None
 
 
-class ToLeader(NamedTuple):
+class FollowerMessage(NamedTuple):
     """A message of a follower to its leader."""
 
     where: PartitionKey
@@ -88,17 +88,17 @@ class ToLeader(NamedTuple):
     fetch: FetchPosition
 
 
-class FromLeader(NamedTuple):
+class LeaderMessage(NamedTuple):
     """A message of a leader to its follower."""
 
     where: PartitionKey
     link: int
     number: int
     message: ToFollower
-    batches: Sequence[Stored]
+    batches: Sequence[SimulatedBatch]
 
 
-class Publish(NamedTuple):
+class PublishRequest(NamedTuple):
     """A client's message, as NATS delivers it to the subscribers.
 
     Attributes:
@@ -106,8 +106,8 @@ class Publish(NamedTuple):
         records: the records to append, each with a unique number.
         policy: "leader", "all" or "none".
         expected: the required offset; -1 for any.
-        message_id: by which its copies are recognised; 0 for none.
-        place: the same for a message in a lane.
+        message_id: the id by which duplicates are recognized; 0 for none.
+        place: the sequence number by which duplicates are recognized, if any.
     """
 
     where: PartitionKey
@@ -116,41 +116,41 @@ class Publish(NamedTuple):
     policy: str
     expected: int
     message_id: int = 0
-    place: Place | None = None
+    place: SequencePosition | None = None
 
 
-class PublishAll(NamedTuple):
+class PublishSequence(NamedTuple):
     """Messages that one connection delivers in their order."""
 
     where: PartitionKey
-    messages: Sequence[Publish]
+    messages: Sequence[PublishRequest]
 
 
-class Request(NamedTuple):
-    """A client's message to one broker, which calls `take` with its replica."""
+class DirectPublishRequest(NamedTuple):
+    """A publish request to one broker, as over gRPC. The broker calls `take` with its replica."""
 
     where: PartitionKey
-    publish: Publish
-    take: Callable[[Any, Publish], None]
+    publish: PublishRequest
+    take: Callable[[Any, PublishRequest], None]
 
 
-class Copy(NamedTuple):
+class NatsCopy(NamedTuple):
     """The copy of a message that a leader has stored directly in `epoch`. NATS delivers it to `where`."""
 
     where: PartitionKey
     epoch: int
-    publish: Publish
+    publish: PublishRequest
 
 
-class Ack(NamedTuple):
-    """The outcome: the offset of its first record, or the reason of a refusal."""
+class PublishAck(NamedTuple):
+    """The response to a publish: the offset of its first record, or the reason for a refusal."""
 
     number: int
     offset: int
     refused: str
 
 
-class Fetch(NamedTuple):
+class ReadRequest(NamedTuple):
     """A client requests committed records from an offset on."""
 
     where: PartitionKey
@@ -158,8 +158,8 @@ class Fetch(NamedTuple):
     offset: int
 
 
-class Fetched(NamedTuple):
-    """The answer: `records` are epochs and records from `offset` on."""
+class ReadResponse(NamedTuple):
+    """The response to a `ReadRequest`: the leader epoch and record at each offset from `offset` on."""
 
     number: int
     offset: int
@@ -168,16 +168,16 @@ class Fetched(NamedTuple):
     follower: bool
 
 
-class FetchCursor(NamedTuple):
-    """A client requests the newest record of a producer, as a cursor is the newest message of a key."""
+class CursorRequest(NamedTuple):
+    """A request for the newest record of a producer. It models a cursor, the newest message of a key."""
 
     where: PartitionKey
     number: int
     producer: int
 
 
-class Cursor(NamedTuple):
-    """The newest record of that producer; 0 for none."""
+class CursorResponse(NamedTuple):
+    """The response to a `CursorRequest`: the producer's newest record, or 0."""
 
     number: int
     record: int

@@ -1,37 +1,45 @@
-"""The leader's side of a work queue in a simulated cluster. It drives the real `Queue` as
-`broker/queues/running.py` does.
+"""A work queue in a simulated cluster: its leader, its workers, and the checks of J-23 and J-24.
 
-The jobs are the committed records of a replica. The stored state is a real `QueueTable`, and the dead letters
-are a list. Both are on a host that never fails, because replication is simulated elsewhere. Their requests
-can be late, and arrive after their leader has died.
+`QueueLeader` drives the real queue core as `broker/queues/` does. The jobs are the committed records of a
+replica. The stored state is a real `QueueTable`, and the dead letters are a list. Both live on a host that
+never fails, because replication is simulated elsewhere, but requests to that host can arrive after their
+sender has died.
+
+Workers follow proto/queue.proto. They are killed and suspended, and their calls break. Some jobs fail once,
+and some always. The queue has its own random generator and connections, so it affects nothing else in a run.
+An unclean election reuses offsets, so after one the queue is only required to finish.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 
+from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.queues.core import Queue
 from liftbridge.core.queues.state import Call, QueueState, Settings, Time
 from liftbridge.core.queues.stored import HEAD, decode
-from liftbridge.core.queues.table import Answer, Request
+from liftbridge.core.queues.table import Answer, QueueTable, Request
 from liftbridge.core.replication.leader import Leader
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.proto import queue_state_pb2
-from liftbridge.sim.world import MILLISECOND
-
-if TYPE_CHECKING:
-    from liftbridge.sim.cluster.broker import Broker
-    from liftbridge.sim.cluster.workers import SimulatedQueue, SimulatedWorker
+from liftbridge.sim.cluster.broker import SimulatedBroker
+from liftbridge.sim.cluster.cluster import SimulatedCluster
+from liftbridge.sim.scheduler import MILLISECOND
 
 _TICK = 20 * MILLISECOND
-_NS = 1000  # in a unit of simulated time
+_NS = 1000  # nanoseconds per unit of simulated time
+_STEP = 30 * MILLISECOND
+_BAD, _FLAKY = 17, 7  # jobs at multiples of these offsets fail always, or at their first delivery
+# Jobs at multiples of these offsets are delayed. The longer delay exercises the spans of delayed jobs.
+_DELAYS = {13: 50 * MILLISECOND, 11: 1500 * MILLISECOND}
+_FAULT_PROBABILITY = 0.01  # the probability of each worker fault per step
 
 
-class Pipe:
-    """One direction of a connection. It keeps the order, and waits while the network is cut or the receiver
-    is frozen."""
+class OrderedPipe:
+    """One direction of a connection. It delivers in order, and stalls while `passes` returns False."""
 
     def __init__(self, queue: SimulatedQueue, passes: Callable[[], bool]) -> None:
         self._queue = queue
@@ -39,7 +47,7 @@ class Pipe:
         self._waiting: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
 
     def send(self, action: Callable[..., None], *arguments: Any) -> None:
-        """Have the receiver do something."""
+        """Call `action` on the receiving side, after the network delay."""
         self._waiting.append((action, arguments))
         if len(self._waiting) == 1:
             self._queue.later(self._queue.delay(), self._arrive)
@@ -53,25 +61,21 @@ class Pipe:
             action(*arguments)
 
 
-class Connection:
-    """A call of a worker. `call` is None until the leader has read the first request."""
+class WorkerConnection:
+    """A worker's `Work` call to a queue leader. `call` is None until the leader reads the first request."""
 
     def __init__(self, worker: SimulatedWorker, leader: QueueLeader) -> None:
         self.worker = worker
         self.leader = leader
         self.call: Call | None = None
-        self.up = Pipe(leader.queue, leader.hears)
-        self.down = Pipe(leader.queue, lambda: leader.is_heard() and not worker.frozen)
+        self.up = OrderedPipe(leader.queue, leader.hears)
+        self.down = OrderedPipe(leader.queue, lambda: leader.is_heard() and not worker.frozen)
 
 
 class QueueLeader:
-    """A queue in one leadership of a broker.
+    """The work queue on one broker during one leader epoch. `core` is None until its state is loaded."""
 
-    Attributes:
-        core: None until the state is loaded.
-    """
-
-    def __init__(self, queue: SimulatedQueue, broker: Broker) -> None:
+    def __init__(self, queue: SimulatedQueue, broker: SimulatedBroker) -> None:
         self.queue = queue
         self.broker = broker
         self.core: Queue | None = None
@@ -79,35 +83,35 @@ class QueueLeader:
         assert isinstance(self._replica.role, Leader)
         self._role = self._replica.role
         self._fenced = self._burying = False
-        self._connections: dict[Call, Connection] = {}
-        self._to_store, self._from_store = Pipe(queue, self.is_heard), Pipe(queue, self.hears)
+        self._connections: dict[Call, WorkerConnection] = {}
+        self._to_store, self._from_store = OrderedPipe(queue, self.is_heard), OrderedPipe(queue, self.hears)
         self._fence = queue_state_pb2.Fence(
             name=queue_state_pb2.Name(stream="s", group="g"),
             stream_id=queue.where[0].bytes,
             epoch=self._role.epoch,
-            run=queue.chance.getrandbits(64),
+            run=queue.rng.getrandbits(64),
         )
         self._ask(Request(kind=Request.CREATE, fence=self._fence), self._loaded)
 
     @property
     def runs(self) -> bool:
-        """Whether its process lives and believes it leads."""
+        """Whether the broker's process is alive and still believes it is the leader."""
         current = self.broker.running and self.broker.replicas.get(self.queue.where) is self._replica
         return current and self._replica.role is self._role and not self._role.retired and not self._fenced
 
     def hears(self) -> bool:
-        """Whether messages from outside the cluster arrive now."""
+        """Whether messages from workers and the state store currently reach this broker."""
         reaches = not self.queue.is_cut or self.queue.network.reaches(
             self.queue.host, self.broker.host.number
         )
         return not self.runs or (reaches and not self.broker.host.stopped)
 
     def is_heard(self) -> bool:
-        """Whether its messages leave the cluster now."""
+        """Whether this broker's messages currently reach the workers and the state store."""
         return not self.queue.is_cut or self.queue.network.reaches(self.broker.host.number, self.queue.host)
 
     def _now(self) -> Time:
-        # The faults set wall clocks by a minute, which would only make the run longer.
+        # The wall clock is the true time, because skewing it would only make the run longer.
         return Time(self.broker.now * _NS, self.broker.scheduler.now * _NS)
 
     def _ask(self, request: Request, answered: Callable[[Answer], None]) -> None:
@@ -140,7 +144,7 @@ class QueueLeader:
             self._step()
             self.broker.later(_TICK, self._tick)
 
-    def receive(self, connection: Connection, request: pb.WorkRequest | None) -> None:
+    def receive(self, connection: WorkerConnection, request: pb.WorkRequest | None) -> None:
         """Handle a request. None means that the connection is broken."""
         core, call = self.core, connection.call
         if core is None or not self.runs or (call is not None and call.worker.call is not call):
@@ -199,3 +203,218 @@ class QueueLeader:
             self.core.buried(offsets, (), until)
 
         self._from_store.send(self._answer, stored, Answer())
+
+
+class SimulatedQueue:
+    """A simulated work queue with its workers, its stored state, and the checks of its jobs.
+
+    Attributes:
+        faulty: whether workers and their connections fail.
+        host: the network location of the workers, the stored state and the dead letters.
+        is_cut: whether network cuts affect that host. If not, a deposed leader keeps its workers.
+        letters: the offsets of the jobs in the dead-letter stream.
+        succeeded, confirmed: the jobs that a worker has completed, and those whose completion was confirmed.
+    """
+
+    def __init__(self, cluster: SimulatedCluster, where: PartitionKey, host: int) -> None:
+        self.where = where
+        self.rng = Random(f"queue {cluster.world.seed}")
+        self.later = cluster.world.scheduler.after
+        self.scheduler, self.network = cluster.world.scheduler, cluster.world.network
+        self.host = host
+        self.max_open: int = self.rng.choice((60, 1000))
+        self.lease_ms = self.rng.choice((400, 400, 1600))  # shorter or longer than an election
+        self.reserve = self.lease_ms * MILLISECOND * 3 // 4
+        self.is_cut: bool = self.rng.random() < 0.5
+        self.faulty = True
+        self.table: QueueTable = QueueTable()
+        self.letters: list[int] = []
+        self.succeeded: set[int] = set()
+        self.confirmed: set[int] = set()
+        self._dues: dict[int, int] = {}
+        self._cluster = cluster
+        self._history = cluster.checks.histories[where]
+        self._leaders: dict[str, QueueLeader] = {}
+        for number in range(self.rng.choice((2, 3))):
+            SimulatedWorker(self, number)
+
+    def delay(self) -> int:
+        """Return a random network delay."""
+        luck = self.rng.random() if self.faulty else 1.0
+        return int(self.rng.random() * (1200 if luck < 0.01 else 150 if luck < 0.04 else 6) * MILLISECOND)
+
+    def due(self, offset: int) -> int:
+        """Return the due time of a job, or 0 if it is not delayed. A delay starts at the first read."""
+        if offset not in self._dues:
+            delay = max((delay for each, delay in _DELAYS.items() if not offset % each), default=0)
+            self._dues[offset] = delay and self.scheduler.now + delay
+        return self._dues[offset]
+
+    def leader(self) -> QueueLeader | None:
+        """Return the queue of some broker that believes it leads, if it is loaded."""
+        brokers = self._cluster.leaders(self.where)
+        broker = self.rng.choice(brokers) if brokers else None
+        if broker is None or broker.host.stopped:
+            return None
+        found = self._leaders.get(broker.name)
+        if found is not None and found.runs:
+            return None if found.core is None else found
+        role = broker.replicas[self.where].role
+        if isinstance(role, Leader) and role.established:
+            self._leaders[broker.name] = QueueLeader(self, broker)
+        return None
+
+    def started(self, worker: str, offset: int) -> None:
+        """Check that a job that a worker starts has not been confirmed already."""
+        if offset in self.confirmed and not self._history.unclean:
+            self._cluster.checks.fail(f"J-23: a confirmed job is delivered again: {offset} to {worker}")
+
+    def went_back(self) -> None:
+        """Check that a leader finds already read messages missing only after an unclean election."""
+        if not self._history.unclean:
+            self._cluster.checks.fail("J-23: a queue was rewound without an unclean election")
+
+    def _core(self) -> Queue | None:
+        running = [leader.core for leader in self._leaders.values() if leader.runs]
+        return running[0] if len(running) == 1 else None
+
+    @property
+    def end(self) -> int:
+        """The offset after the last job. Valid only while the partition has exactly one leader."""
+        (broker,) = self._cluster.leaders(self.where)
+        return broker.replicas[self.where].log.next_offset
+
+    def has_read(self, offset: int) -> bool:
+        """Whether the leader has read the messages below an offset."""
+        core = self._core()
+        return core is not None and core.state.next >= offset
+
+    def is_finished(self) -> bool:
+        """Whether the leader has no open jobs and no unread messages."""
+        core = self._core()
+        if core is None or len(core.state.jobs) or core.state.spans.count:
+            return False
+        return core.state.next >= core.end
+
+    def check(self) -> None:
+        """Check that every job was completed, dead-lettered or removed, exactly once."""
+        core, fail = self._core(), self._cluster.checks.fail
+        if self._history.unclean or core is None or not self.is_finished():
+            return
+        counts = core.state.counts
+        if twice := [offset for offset, count in Counter(self.letters).items() if count > 1]:
+            fail(f"J-24: dead letters are stored twice: {twice}")
+        if both := self.confirmed.intersection(self.letters):
+            fail(f"J-24: confirmed jobs are dead letters: {sorted(both)}")
+        undone = set(range(core.state.next)) - self.succeeded - set(self.letters)
+        if len(undone) > counts.removed:
+            fail(f"J-24: jobs are lost: {sorted(undone)}, and {counts.removed} were removed")
+        if (counts.done + counts.dead + counts.removed, counts.dead) != (core.state.next, len(self.letters)):
+            fail(f"J-24: the counts are wrong: {counts} of {core.state.next}, {len(self.letters)} letters")
+
+
+class SimulatedWorker:
+    """A simulated queue worker, across all restarts of its process."""
+
+    def __init__(self, queue: SimulatedQueue, number: int) -> None:
+        self._queue = queue
+        self._number = number
+        self._runs = 0
+        self._pace = queue.rng.choice((1, 10))  # jobs that it starts in a step
+        # Workers abandon a silent leader after different times, so they briefly use different leaders.
+        self._patience = 2 * queue.reserve if number else 200 * MILLISECOND
+        self._frozen_until = 0
+        self._connection: WorkerConnection | None = None
+        self._reserve: dict[int, int] = {}  # deliveries by offset
+        self._sent: list[int] = []  # when each request of the call left
+        self._fresh_until = self._heard = 0
+        self._restart()
+        queue.later(queue.delay(), self._step)
+
+    @property
+    def frozen(self) -> bool:
+        """Whether the worker's process is suspended."""
+        return self._queue.scheduler.now < self._frozen_until
+
+    def _restart(self) -> None:
+        self._runs += 1
+        self._id = f"w{self._number}.{self._runs}"
+        self._running: dict[int, int] = {}
+        self._results: dict[int, tuple[int, bool, int]] = {}  # delivery, success and sequence by offset
+
+    def _step(self) -> None:
+        queue, rng = self._queue, self._queue.rng
+        now = queue.scheduler.now
+        queue.later(int(rng.random() * 2 * _STEP), self._step)
+        if self.frozen:
+            return
+        fault = int(rng.random() / _FAULT_PROBABILITY) if queue.faulty else -1
+        if fault == 0:
+            self._frozen_until = now + int(rng.random() * 3 * queue.reserve)
+            return
+        if fault == 1:
+            self._restart()
+        if self._connection is not None and (fault in (1, 2) or now > self._heard + self._patience):
+            self._connection.up.send(self._connection.leader.receive, self._connection, None)
+            self.broken(self._connection)
+        self._work(now)
+
+    def _work(self, now: int) -> None:
+        queue, request = self._queue, pb.WorkRequest(extend=True)
+        if self._connection is None:
+            if (leader := queue.leader()) is None:
+                return
+            self._connection, self._sent, self._heard = WorkerConnection(self, leader), [], now
+            request.credit = queue.rng.choice((20, 100)) if queue.faulty else 500
+            request.open.MergeFrom(pb.Open(worker=self._id, lease_ms=queue.lease_ms))
+            self._running |= {offset: result[0] for offset, result in self._results.items()}
+            request.open.working.extend(pb.Started(offset=o, delivery=d) for o, d in self._running.items())
+        self._sent.append(now)
+        request.sequence = len(self._sent)
+        speed = 0.1 if queue.faulty and self._pace == 1 else 0.8  # the chance that a job ends in this step
+        for offset in [each for each in self._running if each in self._results or queue.rng.random() < speed]:
+            delivery = self._running.pop(offset)
+            succeeds = bool(offset % _BAD and (offset % _FLAKY or delivery > 1))
+            self._results[offset] = delivery, succeeds, request.sequence
+            if succeeds:
+                queue.succeeded.add(offset)
+                request.done.append(offset)
+            else:
+                request.retry.add(offset=offset)
+        if now < self._fresh_until:
+            for offset in list(self._reserve)[: self._pace if queue.faulty else 500]:
+                queue.started(self._id, offset)
+                self._running[offset] = self._reserve.pop(offset)
+                request.start.append(offset)
+        self._connection.up.send(self._connection.leader.receive, self._connection, request)
+
+    def receive(
+        self,
+        connection: WorkerConnection,
+        jobs: Sequence[tuple[int, int]],
+        lost: set[int],
+        received: int,
+        confirmed: int,
+    ) -> None:
+        """Handle a response."""
+        if connection is not self._connection:
+            return
+        for offset in lost:
+            for held in (self._reserve, self._running, self._results):
+                held.pop(offset, None)
+        for offset in [each for each, result in self._results.items() if result[2] <= confirmed]:
+            if self._results.pop(offset)[1]:
+                self._queue.confirmed.add(offset)
+        for offset, _ in jobs:
+            self._results.pop(offset, None)  # a redelivery shows that the leader has seen the failure
+        self._reserve.update(jobs)
+        if received:
+            self._fresh_until, self._heard = (
+                self._sent[received - 1] + self._queue.reserve,
+                self._queue.scheduler.now,
+            )
+
+    def broken(self, connection: WorkerConnection) -> None:
+        """Handle the end of a call by dropping its connection and its unstarted jobs."""
+        if connection is self._connection:
+            self._connection, self._reserve, self._fresh_until = None, {}, 0

@@ -1,7 +1,7 @@
-"""One partition on one broker of a simulated cluster: its log, and the state machine of its role.
+"""One partition on one simulated broker: its log, and the state machine of its role.
 
-It carries out what the machines of `replication` return, on a simulated log and over the simulated network.
-It makes no decisions. The metadata decides the role, and the machine decides what to append, truncate, send
+The replica makes no decisions. The metadata determines its role, and the state machines of `core.replication`
+determine what to append, truncate, send and ack. The replica executes that on a simulated log and network.
 and ack.
 
 Messages between a follower and its leader travel in one of two ways. A *stream* behaves like a connection:
@@ -16,7 +16,7 @@ it.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from liftbridge.core.metadata.model import Guarantees, Partition, PartitionKey, Stream
 from liftbridge.core.metadata.replica_operations import AlterIsr
@@ -25,49 +25,51 @@ from liftbridge.core.replication.follower import Append, Damaged, Follower, Refe
 from liftbridge.core.replication.isr import Unknown
 from liftbridge.core.replication.leader import Leader
 from liftbridge.core.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
-from liftbridge.sim.cluster.checks import known
+from liftbridge.sim.cluster.checks import follower_state
+from liftbridge.sim.cluster.context import BrokerContext
 from liftbridge.sim.cluster.known_messages import NEXT
 from liftbridge.sim.cluster.messages import (
     OUT_OF_ORDER,
-    Ack,
-    Copy,
-    Cursor,
-    Fetch,
-    FetchCursor,
-    Fetched,
-    FromLeader,
-    Publish,
-    PublishAll,
-    ToLeader,
+    CursorRequest,
+    CursorResponse,
+    FollowerMessage,
+    LeaderMessage,
+    NatsCopy,
+    PublishAck,
+    PublishRequest,
+    PublishSequence,
+    ReadRequest,
+    ReadResponse,
 )
-from liftbridge.sim.cluster.replica_log import ReplicaLog, Stored
+from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
 from liftbridge.sim.disk import DiskFullError
-from liftbridge.sim.world import MILLISECOND
+from liftbridge.sim.scheduler import MILLISECOND
 
-if TYPE_CHECKING:
-    from liftbridge.sim.cluster.broker import Broker
-
-PRODUCER = 1_000_000  # the records of a producer are numbered from its number times this
-_FETCHED = 20  # records in an answer
-_WAITING = 200  # messages that wait for acks
-_QUESTIONS = 50  # waiting cursor requests
-_STASHED = 500  # messages of a link that wait for an earlier one
+RECORDS_PER_PRODUCER = 1_000_000  # the records of a producer are numbered from its number times this
+_MAX_READ_RECORDS = 20  # maximum per read response
+_MAX_PENDING_ACKS = 200  # maximum number of messages that wait for an ack
+_MAX_CURSOR_READS = 50  # waiting cursor requests
+_MAX_STASHED = 500  # maximum number of out-of-order messages buffered per link
 
 
-class _Waiting(NamedTuple):
-    """An ack that is due when everything up to `offset` is committed, or on the leader's disk. `first` is the
-    offset of the message; a `copy` of it was not stored again."""
+class _PendingAck(NamedTuple):
+    """An ack that is due once `offset` is committed, or stored by the leader, depending on its policy.
+
+    `first` is the offset of the message. `copy` is true for a duplicate, which was not stored again.
+    """
 
     offset: int
-    publish: Publish
+    publish: PublishRequest
     client: int
     first: int
     copy: bool = False
 
 
-class _Link:
-    """One end of a connection. The follower chooses its `number`. `last_received` is the time of the last
-    useful message. A `closed` one is no longer used."""
+class _ReplicationLink:
+    """One end of a simulated replication connection.
+
+    The follower chooses its `number`. `last_received` is the time of the last message that proved progress.
+    """
 
     __slots__ = ("closed", "last_received", "number", "received", "sent", "stash")
 
@@ -77,25 +79,27 @@ class _Link:
         self.closed = False
         self.sent = 0
         self.received = 0
-        self.stash: dict[int, ToLeader | FromLeader] = {}
+        self.stash: dict[int, FollowerMessage | LeaderMessage] = {}
 
 
-class Replica:
-    """A partition on a running broker.
+class SimulatedReplica:
+    """A partition on a running simulated broker.
 
     Attributes:
-        broker, where: the broker and the partition. log: its log. story: its history in the checks. role: the
-            state machine; None without a leader, or while the log is being changed. partition: the metadata
-            that the role knows. epoch: leader epoch of the last role. guarantees: those of the stream.
-            fetches, exposed: for the checks; broker epoch, session and next offset of the newest fetch
-            position of each follower that counted, and the high watermark of a leader.
+        role: the state machine; None without a leader, or while the log is being truncated.
+        epoch: the leader epoch of the last role.
+        history: the history that the checks keep for the partition.
+        fetches: for the checks, the broker epoch, session and offset of each follower's last accepted fetch.
+        exposed: for the checks, the last high watermark as a leader.
     """
 
-    def __init__(self, broker: Broker, where: PartitionKey, log: ReplicaLog, high_watermark: int) -> None:
+    def __init__(
+        self, broker: BrokerContext, where: PartitionKey, log: ReplicaLog, high_watermark: int
+    ) -> None:
         self.broker = broker
         self.where = where
         self.log = log
-        self.story = broker.checks.stories[where]
+        self.history = broker.checks.histories[where]
         self.role: Leader | Follower | None = None
         self.partition: Partition | None = None
         self.epoch = 0
@@ -106,14 +110,14 @@ class Replica:
         self._busy = False  # while the log is being changed
         self._flushing = False
         self._stored_mark = high_watermark
-        self._links: dict[str, _Link] = {}  # of a leader, by follower
-        self._link: _Link | None = None  # of a follower
-        self._by_leader: deque[_Waiting] = deque()
-        self._by_all: deque[_Waiting] = deque()
+        self._links: dict[str, _ReplicationLink] = {}  # of a leader, by follower
+        self._link: _ReplicationLink | None = None  # of a follower
+        self._by_leader: deque[_PendingAck] = deque()
+        self._by_all: deque[_PendingAck] = deque()
         self._cursors: dict[int, int] = {}
         self._cursors_to = 0
         # Time, client, request, and the committed records at that time, which only the checks know.
-        self._questions: deque[tuple[int, int, FetchCursor, int]] = deque(maxlen=_QUESTIONS)
+        self._cursor_reads: deque[tuple[int, int, CursorRequest, int]] = deque(maxlen=_MAX_CURSOR_READS)
 
     # -- roles
 
@@ -134,7 +138,7 @@ class Replica:
             self._begin(active)
 
     def end_role(self) -> None:
-        """Step down. Nothing is acked any more."""
+        """End the current role, and refuse all messages that still wait for an ack."""
         role, self.role = self.role, None
         if role is None:
             return
@@ -145,13 +149,14 @@ class Replica:
                 self._refuse(waiting.client, waiting.publish, "the leader has stepped down")
             self._by_leader.clear()
             self._by_all.clear()
-            self._questions.clear()
+            self._cursor_reads.clear()
         self._links.clear()
         self._link = None
 
     @property
     def proven(self) -> bool:
-        """Whether it may be elected: its replicated part has everything that its leader has committed."""
+        """Whether the replica is safe to elect: if it is an in-sync follower, it must be verified
+        complete."""
         partition, name = self.partition, self.broker.name
         if partition is None or name not in partition.isr or partition.leader in ("", name):
             return True
@@ -173,7 +178,7 @@ class Replica:
             self._connect()
             return
         try:
-            batch = Stored(self.log.next_offset, partition.leader_epoch)
+            batch = SimulatedBatch(self.log.next_offset, partition.leader_epoch)
             self.log.append(batch)
         except DiskFullError:
             broker.withdraw(self.where)
@@ -195,19 +200,19 @@ class Replica:
         broker.note("lead", self.epoch, self.log.next_offset, mark)
         broker.checks.leads(self, leader)
         broker.checks.appended(self, batch, led=True)
-        broker.report("lead", self)
+        broker.report("lead", self.where)
         self._commit()
         self.flush()
 
-    def look(self) -> None:
-        """Periodic tasks: a leader proposes and sends, a follower reports its position."""
+    def poll(self) -> None:
+        """Run the periodic work: a leader proposes and sends, and a follower reports its position."""
         role = self.role
         if isinstance(role, Leader):
             if role.retired:
                 return
             self._propose(role)
             self._commit()
-            if self._questions:
+            if self._cursor_reads:
                 self.broker.refresh()  # the earlier request may be lost
             for name, link in list(self._links.items()):
                 link.closed = link.closed or self._silent(link)  # the follower reconnects
@@ -217,15 +222,15 @@ class Replica:
             if self._link is not None and self._silent(self._link):
                 self._connect()
             elif self._link is not None:
-                self._say(role.position())
+                self._send_position(role.position())
 
-    def _silent(self, link: _Link) -> bool:
+    def _silent(self, link: _ReplicationLink) -> bool:
         return self.broker.scheduler.now - link.last_received > self.broker.settings.silence
 
     # -- disk
 
     def flush(self) -> None:
-        """Sync the log if only synced data counts, or if it is due."""
+        """Start a sync of the log, unless one is running or there is nothing to sync."""
         if self._flushing or self._busy or not self.log.unsynced:
             return
         self._flushing = True
@@ -237,7 +242,7 @@ class Replica:
         if isinstance(role, Leader):
             self._commit()
         elif role is not None:
-            self._say(role.progress())
+            self._send_position(role.progress())
         if self.guarantees.synced:
             self.flush()
 
@@ -249,7 +254,7 @@ class Replica:
             self.broker.disk_of(self.where).replace("mark", [mark])
 
     def _cut(self, offset: int, *, drop: bool) -> None:
-        """Change the log, sync it, and continue."""
+        """Truncate the log at `offset`, or with `drop` restart it there. Fetching resumes after a sync."""
         self.broker.checks.cuts(self, offset)
         self.broker.note("drop" if drop else "cut", offset, self.log.next_offset)
         try:
@@ -263,13 +268,13 @@ class Replica:
             return
         self._busy = True
         self.log.sync(self.broker.guarded(self._is_cut))
-        self.broker.report("cut", self)
+        self.broker.report("cut", self.where)
 
     def _is_cut(self) -> None:
         self._busy = False
         role = self.role
         if isinstance(role, Follower):
-            self._say(role.begin())
+            self._send_position(role.begin())
         else:
             self.broker.changed()
 
@@ -277,12 +282,12 @@ class Replica:
         """Apply retention up to an offset."""
         if not self._busy and not self.broker.disk_of(self.where).full:
             self.log.retain(offset)
-            self.story.once.removed = max(self.story.once.removed, self.log.start_offset)
+            self.history.once.removed = max(self.history.once.removed, self.log.start_offset)
 
     # -- leader
 
-    def stated(self, source: int, message: ToLeader) -> None:
-        """Handle a message of a follower."""
+    def stated(self, source: int, message: FollowerMessage) -> None:
+        """Handle a follower's fetch position."""
         role, fetch = self.role, message.fetch
         if not isinstance(role, Leader):
             known = self.partition.leader_epoch if self.partition is not None else 0
@@ -291,22 +296,24 @@ class Replica:
             )
             reason = Fence.UNKNOWN_LEADER_EPOCH if early else Fence.NOT_LEADING
             fenced = Fenced(known, fetch.session, reason)
-            self.broker.send(source, FromLeader(self.where, message.link, 0, fenced, ()))
+            self.broker.send(source, LeaderMessage(self.where, message.link, 0, fenced, ()))
             return
         link = self._links.get(fetch.broker)
         if link is None or message.link > link.number:
-            link = self._links[fetch.broker] = _Link(message.link, self.broker.scheduler.now)
+            link = self._links[fetch.broker] = _ReplicationLink(message.link, self.broker.scheduler.now)
         if message.link < link.number or link.closed:
             return
         for each in self._arrived(link, message):
-            assert isinstance(each, ToLeader)
+            assert isinstance(each, FollowerMessage)
             self._answer(role, each.fetch)
 
-    def _arrived(self, link: _Link, message: ToLeader | FromLeader) -> list[ToLeader | FromLeader]:
+    def _arrived(
+        self, link: _ReplicationLink, message: FollowerMessage | LeaderMessage
+    ) -> list[FollowerMessage | LeaderMessage]:
         """Return the messages of a link that can be handled now, in order."""
         now = self.broker.scheduler.now
         if self.broker.settings.datagrams:
-            if isinstance(message, ToLeader) or message.batches:
+            if isinstance(message, FollowerMessage) or message.batches:
                 link.last_received = now  # other messages do not prove that nothing was lost
             return [message]
         if message.number == link.received:
@@ -317,14 +324,14 @@ class Replica:
                 found.append(link.stash.pop(link.received))
                 link.received += 1
             return found
-        if message.number > link.received and len(link.stash) < _STASHED:
+        if message.number > link.received and len(link.stash) < _MAX_STASHED:
             link.stash[message.number] = message
         return []
 
     def _answer(self, leader: Leader, fetch: FetchPosition) -> None:
         if self.role is not leader:
             return
-        before = known(leader, fetch.broker)
+        before = follower_state(leader, fetch.broker)
         answer = leader.handle_fetch(fetch, self.broker.now)
         self.broker.checks.answered(self, leader, fetch, answer, before)
         self._reply(fetch.broker, answer, ())
@@ -332,19 +339,19 @@ class Replica:
             self._commit()
             self._send(leader, fetch.broker)
 
-    def _reply(self, name: str, message: ToFollower, batches: list[Stored] | tuple[()]) -> None:
+    def _reply(self, name: str, message: ToFollower, batches: list[SimulatedBatch] | tuple[()]) -> None:
         link = self._links.get(name)
         if link is not None and not link.closed:
             number = link.sent
             link.sent += 1
             target = self.broker.number_of(name)
-            self.broker.send(target, FromLeader(self.where, link.number, number, message, batches))
+            self.broker.send(target, LeaderMessage(self.where, link.number, number, message, batches))
 
     def _send(self, leader: Leader, name: str, *, beat: bool = False) -> None:
-        """Send missing batches to a follower, within its window. `beat`: send at least a heartbeat."""
+        """Send missing batches to a follower, within its window. With `beat`, send at least a heartbeat."""
         settings, log = self.broker.settings, self.log
         while (place := leader.send_from(name)) is not None:
-            batches: list[Stored] = []
+            batches: list[SimulatedBatch] = []
             ahead = place.next_offset - leader.followers[name].next_offset
             if ahead < settings.window and place.next_offset >= log.start_offset:
                 batches = log.behind(place.next_offset, place.last_epoch, settings.batches)
@@ -358,23 +365,23 @@ class Replica:
                 return
 
     def _commit(self) -> None:
-        """The high watermark may have moved. Send the acks."""
+        """Recompute the high watermark, and send the acks that have become due."""
         leader = self.role
         if not isinstance(leader, Leader):
             return
         before = leader.high_watermark
         moved = leader.commit() > before
-        self.broker.checks.looked(self)
+        self.broker.checks.check_watermark(self)
         limits = leader.acks(self.broker.lease, self.broker.now)
         for waiting, limit in ((self._by_leader, limits.leader), (self._by_all, limits.all)):
             while waiting and waiting[0].offset <= limit:
                 self._ack(waiting.popleft())
-        if self._questions:
-            self.answer_questions()
+        if self._cursor_reads:
+            self.answer_cursor_reads()
         if moved:
-            self.broker.report("commit", self)
+            self.broker.report("commit", self.where)
 
-    def _ack(self, waiting: _Waiting) -> None:
+    def _ack(self, waiting: _PendingAck) -> None:
         publish, first = waiting.publish, waiting.first
         policy = "all" if waiting.copy else publish.policy
         for offset, record in enumerate(publish.records, first):
@@ -382,15 +389,15 @@ class Replica:
             self.broker.checks.acks(self, offset, record, policy, expected)
         self.broker.checks.copies += waiting.copy
         self.broker.note("ack", "copy" if waiting.copy else policy, first, publish.records)
-        self.broker.report("ack", self)
-        self.broker.send(waiting.client, Ack(publish.number, first, ""))
+        self.broker.report("ack", self.where)
+        self.broker.send(waiting.client, PublishAck(publish.number, first, ""))
 
-    def _refuse(self, client: int, publish: Publish, why: str) -> None:
+    def _refuse(self, client: int, publish: PublishRequest, why: str) -> None:
         if publish.policy != "none":
-            self.broker.send(client, Ack(publish.number, -1, why))
+            self.broker.send(client, PublishAck(publish.number, -1, why))
 
-    def publish(self, client: int, publish: Publish) -> None:
-        """Handle a client's message. Only leaders receive them from NATS."""
+    def publish(self, client: int, publish: PublishRequest) -> None:
+        """Handle a published message. NATS delivers these only to leaders."""
         leader, log = self.role, self.log
         if not isinstance(leader, Leader) or leader.retired:
             self._refuse(client, publish, "not the leader")
@@ -398,12 +405,12 @@ class Replica:
         if publish.policy == "all" and leader.under_min_isr:
             self._refuse(client, publish, "too few in-sync replicas")
             return
-        if len(self._by_all) + len(self._by_leader) >= _WAITING:
+        if len(self._by_all) + len(self._by_leader) >= _MAX_PENDING_ACKS:
             self._refuse(client, publish, "too many messages wait")
             return
         if (publish.message_id or publish.place) and (found := self._find(publish)) != NEXT:
             if found >= 0:
-                self._recognised(client, publish, found)
+                self._ack_duplicate(client, publish, found)
             else:
                 self.broker.note("gap", leader.epoch, publish.place, publish.records)
                 self._refuse(client, publish, OUT_OF_ORDER)
@@ -411,7 +418,9 @@ class Replica:
         if publish.expected not in (-1, log.next_offset):
             self._refuse(client, publish, "incorrect expected offset")
             return
-        batch = Stored(log.next_offset, leader.epoch, publish.records, publish.message_id, publish.place)
+        batch = SimulatedBatch(
+            log.next_offset, leader.epoch, publish.records, publish.message_id, publish.place
+        )
         try:
             log.append(batch)
         except DiskFullError:
@@ -421,7 +430,7 @@ class Replica:
         self.broker.checks.appended(self, batch, led=True)
         if publish.policy != "none":
             waiting = self._by_all if publish.policy == "all" else self._by_leader
-            waiting.append(_Waiting(log.next_offset - 1, publish, client, batch.first))
+            waiting.append(_PendingAck(log.next_offset - 1, publish, client, batch.first))
         for name, link in list(self._links.items()):
             if not link.closed:
                 self._send(leader, name)
@@ -429,30 +438,30 @@ class Replica:
         if self.guarantees.synced:
             self.flush()
 
-    def publish_all(self, client: int, messages: PublishAll) -> None:
+    def publish_all(self, client: int, messages: PublishSequence) -> None:
         """Handle messages of a connection in their order."""
         for publish in messages.messages:
             self.publish(client, publish)
 
-    def copied(self, client: int, copy: Copy) -> None:
-        """Handle a copy from NATS. Only other partitions than that of its mark store it."""
+    def copied(self, client: int, copy: NatsCopy) -> None:
+        """Store the NATS copy of a directly stored message, unless this partition stored the original."""
         if not self._is_own(copy):
             publish = copy.publish._replace(where=self.where, policy="none", expected=-1)
             self.publish(client, publish._replace(message_id=publish.records[0]))
 
-    def _is_own(self, copy: Copy) -> bool:
+    def _is_own(self, copy: NatsCopy) -> bool:
         return copy.publish.where == self.where
 
-    def _find(self, publish: Publish) -> int:
+    def _find(self, publish: PublishRequest) -> int:
         """Return the offset of a message that the log has, or NEXT or GAP."""
         if publish.place is None:
             return self.log.ids.find(publish.message_id, self.broker.now)
         return self.log.producers.find(*publish.place, self.broker.now)
 
-    def _recognised(self, client: int, publish: Publish, first: int) -> None:
-        """Ack a copy of the message at `first`, as soon as everything up to now is committed."""
+    def _ack_duplicate(self, client: int, publish: PublishRequest, first: int) -> None:
+        """Ack a duplicate of the message at offset `first`, once the current end of the log is committed."""
         if publish.policy != "none":
-            self._by_all.append(_Waiting(self.log.next_offset - 1, publish, client, first, copy=True))
+            self._by_all.append(_PendingAck(self.log.next_offset - 1, publish, client, first, copy=True))
             self._commit()
 
     # -- ISR
@@ -462,7 +471,7 @@ class Replica:
         if change is None:
             return
         self.broker.note("propose", [name for name, _ in change.isr], change.epoch)
-        self.broker.report("propose", self)
+        self.broker.report("propose", self.where)
 
         def on_answer(outcome: object) -> None:
             if self.role is leader:
@@ -478,24 +487,24 @@ class Replica:
     def _connect(self) -> None:
         role = self.role
         assert isinstance(role, Follower)
-        self._link = _Link(self.broker.new_link(), self.broker.scheduler.now)
+        self._link = _ReplicationLink(self.broker.new_link(), self.broker.scheduler.now)
         if not self._busy:
-            self._say(role.begin())
+            self._send_position(role.begin())
 
     def _reconnect(self, role: object) -> None:
         if self.role is role and isinstance(role, Follower) and not role.damaged:
             self._connect()
 
-    def _say(self, fetch: FetchPosition | None) -> None:
+    def _send_position(self, fetch: FetchPosition | None) -> None:
         link = self._link
         if fetch is None or link is None or self._busy or self.partition is None:
             return
         number = link.sent
         link.sent += 1
         target = self.broker.number_of(self.partition.leader)
-        self.broker.send(target, ToLeader(self.where, link.number, number, fetch))
+        self.broker.send(target, FollowerMessage(self.where, link.number, number, fetch))
 
-    def received(self, source: int, message: FromLeader) -> None:
+    def received(self, source: int, message: LeaderMessage) -> None:
         """Handle a message of the leader."""
         link, role = self._link, self.role
         if not isinstance(role, Follower) or link is None:
@@ -506,11 +515,11 @@ class Replica:
             self._act(role, message)
             return
         for each in self._arrived(link, message):
-            assert isinstance(each, FromLeader)
+            assert isinstance(each, LeaderMessage)
             if self._link is link:
                 self._act(role, each)
 
-    def _act(self, follower: Follower, message: FromLeader) -> None:
+    def _act(self, follower: Follower, message: LeaderMessage) -> None:
         if self.role is not follower or self._busy:
             return
         action = follower.receive(message.message)
@@ -522,10 +531,14 @@ class Replica:
             self._cut(action.offset, drop=True)
         elif isinstance(action, Refetch):
             if self.broker.settings.datagrams:
-                self._link = None  # not at once, otherwise reordered messages would make it reconnect forever
+                self._link = (
+                    None  # reconnect after a delay, or reordered messages would cause a reconnect loop
+                )
                 self.broker.later(5 * MILLISECOND, self._reconnect, follower)
             elif action.reason is not None:
-                self.broker.checks.fail(f"{self.broker.name} got what does not fit: {action.reason}")
+                self.broker.checks.fail(
+                    f"{self.broker.name} rejected a message of its leader: {action.reason}"
+                )
             else:
                 self._connect()
         elif isinstance(action, Wait):
@@ -533,11 +546,11 @@ class Replica:
             if action.retry:
                 self.broker.later(30 * MILLISECOND, self._reconnect, follower)
         elif isinstance(action, Damaged):
-            self.broker.checks.fail(f"J-14: {self.broker.name} takes its log for damaged: {action}")
+            self.broker.checks.fail(f"J-14: {self.broker.name} wrongly reports its log as damaged: {action}")
         if self.role is follower:
-            self.broker.checks.looked(self)
+            self.broker.checks.check_watermark(self)
 
-    def _append(self, follower: Follower, message: FromLeader, count: int) -> None:
+    def _append(self, follower: Follower, message: LeaderMessage, count: int) -> None:
         assert isinstance(message.message, Data)
         try:
             for batch in message.batches[len(message.batches) - count :]:
@@ -548,37 +561,35 @@ class Replica:
             self.broker.later(50 * MILLISECOND, self._reconnect, follower)
             return
         follower.appended()
-        self._say(follower.progress())
+        self._send_position(follower.progress())
         if self.guarantees.synced:
             self.flush()
 
     # -- reads
 
-    def fetch(self, client: int, fetch: Fetch) -> None:
+    def fetch(self, client: int, fetch: ReadRequest) -> None:
         """Handle a request for committed records, which followers serve, too."""
         role, log = self.role, self.log
         follower = isinstance(role, Follower)
         if role is None or (isinstance(role, Follower) and not role.readable):
             return
         start = max(fetch.offset, log.start_offset)
-        end = min(role.high_watermark + 1, start + _FETCHED)
+        end = min(role.high_watermark + 1, start + _MAX_READ_RECORDS)
         records = list(log.records(start, end)) if end > start else []
         self.broker.checks.read(self, start, records)
-        answer = Fetched(fetch.number, start, log.start_offset, records, follower)
+        answer = ReadResponse(fetch.number, start, log.start_offset, records, follower)
         self.broker.send(client, answer)
 
-    def cursor(self, client: int, fetch: FetchCursor) -> None:
-        """Handle a request for the newest record of a producer, after it is certain that no other broker led
-        then."""
+    def cursor(self, client: int, fetch: CursorRequest) -> None:
+        """Queue a cursor read until the controller has confirmed that this broker still leads."""
         if isinstance(self.role, Leader):
             committed = self.broker.checks.committed(self.where)
-            self._questions.append((self.broker.now, client, fetch, committed))
+            self._cursor_reads.append((self.broker.now, client, fetch, committed))
             self.broker.refresh()
 
-    def answer_questions(self) -> None:
-        """Answer the requests for which all metadata is applied that was committed when they arrived, as
-        `broker/internal_streams/cursors.py` does."""
-        leader, questions, log = self.role, self._questions, self.log
+    def answer_cursor_reads(self) -> None:
+        """Answer the cursor reads for which the metadata is current, as the real cursor service does."""
+        leader, questions, log = self.role, self._cursor_reads, self.log
         if not isinstance(leader, Leader) or not (leader.established and self._leads(leader)):
             return
         while questions and questions[0][0] <= self.broker.refreshed_at:
@@ -587,9 +598,9 @@ class Replica:
             start = max(self._cursors_to, log.start_offset)
             self._cursors_to = max(start, leader.high_watermark + 1)
             for _, each in log.records(start, self._cursors_to):
-                producer = each // PRODUCER
+                producer = each // RECORDS_PER_PRODUCER
                 self._cursors[producer] = max(each, self._cursors.get(producer, 0))
-            self.broker.send(client, Cursor(fetch.number, self._cursors.get(fetch.producer, 0)))
+            self.broker.send(client, CursorResponse(fetch.number, self._cursors.get(fetch.producer, 0)))
 
     def _leads(self, leader: Leader) -> bool:
         """Whether it still leads, including applied metadata that was not processed yet."""

@@ -1,13 +1,13 @@
 """The log of one replica on a simulated disk: batches of numbers, epochs, and what is synced.
 
-It follows the rules of the real log (`log/`) as far as replication can observe them. Batches are consecutive.
-An epoch starts with a batch without records. A process sees its writes at once. After a power failure a
-prefix of the writes remains, which contains everything synced. Each batch says how many earlier ones were
-synced when it was written. So a start can tell an incomplete end, which it truncates, from damage to synced
-batches (`lost`). Retention only hides batches, which stay on the disk.
+It follows the rules of the real log (`log/`) as far as replication can observe them. Batches are consecutive,
+and an epoch starts with an empty batch. A process sees its writes at once. A power loss leaves a prefix of
+the writes that includes everything synced. Each batch stores how many earlier ones were synced when it was
+written, so recovery can distinguish a torn tail, which it truncates, from damage to synced batches (`lost`).
+Retention only hides batches, which stay on the disk.
 
-Invariants: after it was read, a log is repaired and synced before anything relies on it. After a truncation,
-it is synced before anything else happens. A loss is recorded on disk before its trace is removed.
+Invariants: a recovered or truncated log is synced before anything relies on it. A loss is recorded on disk
+before the damaged records are removed.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from liftbridge.core.replication.messages import Batch
-from liftbridge.sim.cluster.known_messages import MessageIds, Place, Producers
-from liftbridge.sim.disk import DAMAGED, Disk
+from liftbridge.sim.cluster.known_messages import MessageIdTable, ProducerSequenceTable, SequencePosition
+from liftbridge.sim.disk import DAMAGED, SimulatedDisk
 
 LOG = "log"
 START = "start"
@@ -28,19 +28,18 @@ _FIRST = attrgetter("first")
 _BATCH_BYTES, _RECORD_BYTES = 50, 10
 
 
-class Stored(NamedTuple):
-    """A batch: its first offset, leader epoch and records. Without records it marks the beginning of an
-    epoch. The records are one message, which may have an id (0 for none) or a place."""
+class SimulatedBatch(NamedTuple):
+    """A batch in a simulated log. It holds the records of one message, or none to mark a new epoch."""
 
     first: int
     epoch: int
     records: tuple[int, ...] = ()
     message_id: int = 0
-    place: Place | None = None
+    place: SequencePosition | None = None
 
     @property
     def next_offset(self) -> int:
-        """The offset behind its last record."""
+        """The offset after the last record."""
         return self.first + len(self.records)
 
     @property
@@ -50,22 +49,22 @@ class Stored(NamedTuple):
 
 
 class ReplicaLog:
-    """A `LogView` with the operations that change it. It is read from the disk.
+    """A simulated partition log, which implements `LogView`. The constructor recovers it from the disk.
 
     Attributes:
         start_offset, next_offset, synced_offset: as in `LogView`.
-        lost: whether synced records have been lost; kept until `forgive`.
-        batches: all of them, also those that retention has removed.
-        ids, producers: the messages that would be recognised if they came again.
+        lost: whether synced records have been lost; stays set until `clear_loss`.
+        batches: all batches, including those that retention has removed.
+        ids, producers: the deduplication tables.
     """
 
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: SimulatedDisk) -> None:
         self._disk = disk
         self.lost = bool(disk.read(LOST))
         self._tail = -1  # number of good records in the file, if it has to be cut there
-        self.batches: list[Stored] = []
-        self.ids = MessageIds()
-        self.producers = Producers()
+        self.batches: list[SimulatedBatch] = []
+        self.ids = MessageIdTable()
+        self.producers = ProducerSequenceTable()
         self._base = 0  # offset of the first of `_records`
         self._records: list[tuple[int, int]] = []  # epoch and record, by offset
         self._starts: list[tuple[int, int]] = []  # (epoch, first offset), oldest first
@@ -96,15 +95,14 @@ class ReplicaLog:
         for at in range(1, good):
             batch = records[at][0]
             if batch.first != self.next_offset or (self.batches and batch.epoch < self.last_epoch):
-                good = at  # the cut before it was lost
+                good = at  # a truncation was lost, so this is an old batch
                 break
             self._add(batch)
         if good < len(records):
             self._tail = good
 
     def mend(self, done: Callable[[], None]) -> None:
-        """Cut off damaged records, once the disk has a note that something is lost, and sync; then call
-        `done`."""
+        """Truncate damaged records, after any loss marker is durable. Then sync, and call `done`."""
 
         def cut() -> None:
             if self._tail == 0:
@@ -118,8 +116,8 @@ class ReplicaLog:
         else:
             cut()
 
-    def forgive(self) -> None:
-        """The loss is known elsewhere, so forget it here."""
+    def clear_loss(self) -> None:
+        """Remove the loss marker, because the metadata now records the loss."""
         if self.lost:
             self.lost = False
             self._disk.delete(LOST)
@@ -128,12 +126,10 @@ class ReplicaLog:
 
     @property
     def last_epoch(self) -> int:
-        """As in `LogView`."""
         return self.batches[-1].epoch if self.batches else 0
 
     @property
     def epochs(self) -> Sequence[tuple[int, int]]:
-        """As in `LogView`."""
         if self._epochs is None:
             start = self.start_offset
             found = [(epoch, max(first, start)) for epoch, first in self._starts]
@@ -148,8 +144,7 @@ class ReplicaLog:
         return self._synced < len(self.batches)
 
     def record(self, offset: int) -> tuple[int, int] | None:
-        """Return epoch and record at an offset, or None if the log has none there or retention has removed
-        it."""
+        """Return the epoch and record at an offset, or None if it is outside the log."""
         if self.start_offset <= offset < self.next_offset:
             return self._records[offset - self._base]
         return None
@@ -158,9 +153,8 @@ class ReplicaLog:
         """Return epochs and records from `start` to just before `end`. Both must be within the log."""
         return self._records[start - self._base : end - self._base]
 
-    def behind(self, offset: int, epoch: int, limit: int) -> list[Stored]:
-        """Return at most `limit` batches that follow a log with that end in that epoch, as `SendPosition`
-        says."""
+    def behind(self, offset: int, epoch: int, limit: int) -> list[SimulatedBatch]:
+        """Return up to `limit` batches that a follower needs whose log ends at `offset` in `epoch`."""
         batches = self.batches
         at = bisect_left(batches, offset, key=_FIRST)
         while at < len(batches):
@@ -170,21 +164,21 @@ class ReplicaLog:
             at += 1
         return batches[at : at + limit]
 
-    def between(self, start: int, end: int) -> Sequence[Stored]:
+    def between(self, start: int, end: int) -> Sequence[SimulatedBatch]:
         """Return the batches that begin from `start` to just before `end`."""
         return self.batches[
             bisect_left(self.batches, start, key=_FIRST) : bisect_left(self.batches, end, key=_FIRST)
         ]
 
-    # -- changes; all raise DiskFullError and FuseError
+    # -- changes; all raise DiskFullError and InjectedCrashError
 
-    def append(self, batch: Stored) -> None:
+    def append(self, batch: SimulatedBatch) -> None:
         assert batch.first == self.next_offset, (batch, self.next_offset)
         assert batch.epoch >= self.last_epoch, (batch, self.last_epoch)
         self._disk.append(LOG, (batch, self._synced + 1))
         self._add(batch)
 
-    def _add(self, batch: Stored) -> None:
+    def _add(self, batch: SimulatedBatch) -> None:
         if not self._starts or batch.epoch > self._starts[-1][0]:
             self._starts.append((batch.epoch, batch.first))
             self._epochs = None
@@ -197,7 +191,7 @@ class ReplicaLog:
             self.producers.add(*batch.place, batch.first, 0)
 
     def sync(self, done: Callable[[], None]) -> None:
-        """Sync. Then `synced_offset` has moved, and `done` is called."""
+        """Sync the log, advance `synced_offset`, and call `done`."""
         cuts, count = self._cuts, len(self.batches)
 
         def over() -> None:
@@ -209,7 +203,7 @@ class ReplicaLog:
         self._disk.sync(over)
 
     def truncate(self, offset: int) -> None:
-        """Cut the log at an offset, with entries there that have no records. A sync must follow."""
+        """Truncate the log at `offset`, including empty batches at that offset. A sync must follow."""
         at = bisect_right(self.batches, offset, key=_FIRST)
         while at and (
             self.batches[at - 1].next_offset > offset
@@ -236,7 +230,7 @@ class ReplicaLog:
         self._disk.replace(START, [offset])
         self._base = self.next_offset = self.start_offset = self.synced_offset = offset
         self.batches, self._records, self._starts, self._epochs = [], [], [], None
-        self.ids, self.producers = MessageIds(), Producers()
+        self.ids, self.producers = MessageIdTable(), ProducerSequenceTable()
         self._synced = 0
         self._cuts += 1
 

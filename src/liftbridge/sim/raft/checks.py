@@ -1,13 +1,13 @@
 """The properties that are checked at each step of a simulated Raft cluster.
 
-There are two kinds. The first are the properties of the Raft paper, over all nodes and all their runs: one
-leader per term, matching logs, complete leaders, the same command at an index everywhere, and no lost
-acknowledged command. A defect violates them only when several faults coincide. So the second kind checks each
-claim of a node against its basis: a vote or an acknowledgement against the disk of its sender, a commit index
-against the disks of a majority, and what a leader believes about a follower against what the follower has
-said in this term. These find a defect at its first effect.
+There are two kinds. The first are the properties of the Raft paper, over all nodes and restarts: one leader
+per term, log matching, leader completeness, state machine safety, and no loss of an acked command. A bug
+violates these only when several faults coincide. The second kind therefore checks each claim of a node
+against its evidence: a vote or an ack against the sender's disk, a commit index against the disks of a
+majority, and a leader's view of a follower against the follower's replies in that term. These checks catch a
+bug at its first effect.
 
-The checks see everything, including what no node knows: all disks and all messages.
+The checks can see all disks and all messages, which no real node can.
 
 Invariant: the checks never change what a node does.
 """
@@ -36,13 +36,13 @@ from liftbridge.core.raft import (
     VoteRequest,
     decode_members,
 )
-from liftbridge.sim.raft.host import Host, HostHooks
-from liftbridge.sim.raft.machine import Machine
-from liftbridge.sim.raft.storage import Storage
-from liftbridge.sim.world import Violation, World
+from liftbridge.sim.raft.host import HostHooks, RaftHost
+from liftbridge.sim.raft.machine import ChecksumMachine
+from liftbridge.sim.raft.storage import RaftStorage
+from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
 
-class Before(NamedTuple):
+class StateBeforeStep(NamedTuple):
     """State of a core before it stepped a message."""
 
     term: int
@@ -52,72 +52,70 @@ class Before(NamedTuple):
     progress: tuple[int, int, bool] | None
     leads: bool
     has_leader: bool
-    """Whether its leader has sent something lately."""
+    """Whether the node has received a message from its leader within the election timeout."""
 
 
-class Checks(HostHooks):
-    """Checks that everything the nodes of a run have said and stored is consistent.
+class RaftChecks(HostHooks):
+    """Checks that the messages and disks of all Raft nodes in a run are consistent.
 
     Attributes:
-        power: whether power may be lost in this run.
-        committed_to: the greatest committed index.
-        acked: the index of each acked command, by client and number.
-        floor: the greatest acked index.
+        committed_to: the highest index that any node has committed.
+        acked: the index of each acked command, by client and command number.
         reads: the number of answered reads.
     """
 
-    def __init__(self, world: World, *, power: bool) -> None:
+    def __init__(self, world: SimulatedWorld, *, power: bool) -> None:
         super().__init__(power=power)
         self.committed_to = 0
         self.acked: dict[tuple[int, int], int] = {}
-        self.floor = 0
         self.reads = 0
         self._world = world
         self._entries: dict[tuple[int, int], tuple[EntryKind, bytes, int]] = {}
         self._committed: dict[int, int] = {}  # index: term
-        self._committed_in: dict[int, int] = {}  # index: term of the leader that committed it
-        self._chains: dict[int, int] = {}  # index: chain of the machine's state after it
+        self._committed_in: dict[int, int] = {}  # index: term of the leader that committed the entry
+        self._chains: dict[int, int] = {}  # index: checksum of the state machine after the entry
         self._leaders: dict[int, NodeId] = {}  # by term
         self._starts: dict[int, int] = {}  # term: index of the leader's first entry
         self._led_since: dict[int, int] = {}  # term: tick of the leader's process when it was elected
-        self._ballots: dict[int, dict[NodeId, NodeId]] = {}  # term: voter: its vote on disk
-        self._had: dict[NodeId, set[tuple[int, int]]] = {}  # entries that a node's disk has had
-        self._storages: dict[NodeId, Storage] = {}
+        self._ballots: dict[int, dict[NodeId, NodeId]] = {}  # term: voter: the vote on the voter's disk
+        self._ever_stored: dict[
+            NodeId, set[tuple[int, int]]
+        ] = {}  # every (index, term) that a node ever stored
+        self._storages: dict[NodeId, RaftStorage] = {}
         self._answers: dict[tuple[int, NodeId, NodeId], int] = {}  # term, leader, follower: newest answer
-        self._said: dict[tuple[int, NodeId], int] = {}  # term and follower: greatest index that it acked
-        self._seen: dict[NodeId, tuple[int, int, bool]] = {}  # term, commit, whether it leads; of a process
-        self._quiet_members: dict[NodeId, int] = {}  # node: tick at which the leader made it a voter
+        self._acked_index: dict[tuple[int, NodeId], int] = {}  # term and follower: highest acked index
+        self._seen: dict[NodeId, tuple[int, int, bool]] = {}  # node: term, commit index, is leader
+        self._promoted_at: dict[NodeId, int] = {}  # node: tick at which the leader promoted it
 
     def fail(self, what: str) -> None:
-        """Raise Violation."""
-        raise Violation(what)
+        raise InvariantViolation(what)
 
     # ---- start ----
 
     def bootstrap(self, index: int, term: int, chain: int) -> None:
-        """All nodes start with a state of that entry."""
+        """Record the entry and the state that all nodes start with."""
         self.committed_to = index
         self._committed[index], self._chains[index] = term, chain
         self._entries[index, term] = (EntryKind.EMPTY, b"", 0)
 
     # ---- processes ----
 
-    def started(self, host: Host) -> None:
-        """A core starts. It must have exactly what its disk has."""
+    def started(self, host: RaftHost) -> None:
+        """Check that a restarted core has exactly the state that is on its disk."""
         core, storage = host.core, host.storage
         assert core is not None and storage is not None and host.node is not None
         if (core.term, core.vote) != (storage.durable.hard.term, storage.durable.hard.vote):
-            self.fail(f"{host} begins in term {core.term}, its disk says {storage.durable.hard}")
+            self.fail(f"{host} starts in term {core.term}, but its disk has {storage.durable.hard}")
         self._seen[host.node] = (core.term, core.log.base_index, False)
         self.idle(host, core)
         if core.commit > self.committed_to:
             if core.members.voters != {host.node}:
-                self.fail(f"{host} begins with a commit of {core.commit}, committed is {self.committed_to}")
+                self.fail(f"{host} starts with commit index {core.commit}, beyond {self.committed_to}")
             self._agree(core)
-        self.look(host, core)
+        self.check_core(host, core)
 
-    def durable(self, node: NodeId, storage: Storage, records: Sequence[Any]) -> None:
-        """A disk has stored these records. Some of the entries may have been removed again."""
+    def durable(self, node: NodeId, storage: RaftStorage, records: Sequence[Any]) -> None:
+        """Record what a disk has synced, and check that the node votes only once per term."""
         image = storage.durable
         self._storages[node] = storage
         for hard in (*(each for each in records if isinstance(each, HardState)), image.hard):
@@ -126,33 +124,33 @@ class Checks(HostHooks):
             first = self._ballots.setdefault(hard.term, {}).setdefault(node, hard.vote)
             if first != hard.vote:
                 self.fail(f"node {node} votes for {hard.vote} in term {hard.term}, after one for {first}")
-        had = self._had.setdefault(node, set())
+        had = self._ever_stored.setdefault(node, set())
         had.update((each.index, each.term) for each in records if isinstance(each, Entry))
         had.add((image.base_index, image.base_term))
-        if not records:  # after a start there may be more than any sync of an earlier process has reported
+        if not records:  # at startup, the disk may hold records whose sync was never reported
             had.update(enumerate(image.terms, image.base_index + 1))
 
-    def ticked(self, host: Host, core: Raft) -> None:
+    def ticked(self, host: RaftHost, core: Raft) -> None:
         """Check after a tick that a leader without answers from a majority has stepped down."""
         if not core.is_leader:
             return
         voters = core.members.voters
         if host.node not in voters and core.commit >= core.log.members_index:
-            self.fail(f"{host} leads in term {core.term}, and its removal is committed")
+            self.fail(f"{host} leads in term {core.term}, although its removal is committed")
         since = self._led_since.get(core.term, host.last_tick)
         timeout = 2 * core.options.election_ticks
         active = 0
         for voter in voters:
-            last = max(host.last_messages.get(voter, 0), since, self._quiet_members.get(voter, 0))
+            last = max(host.last_messages.get(voter, 0), since, self._promoted_at.get(voter, 0))
             active += voter == host.node or host.last_tick - last <= timeout
         if active < len(voters) // 2 + 1:
             self.fail(
-                f"{host} leads in term {core.term}, and no majority has been heard of for {timeout} ticks"
+                f"{host} still leads term {core.term} without replies from a majority for {timeout} ticks"
             )
 
     # ---- messages ----
 
-    def before(self, host: Host, core: Raft, message: Message) -> Before:
+    def before(self, host: RaftHost, core: Raft, message: Message) -> StateBeforeStep:
         """Return the state that `stepped` compares with."""
         progress = None
         leadership = core.leadership
@@ -167,9 +165,9 @@ class Checks(HostHooks):
             progress = (found.match, found.next, found.active)
         last = (core.log.last_term, core.log.last_index)
         has_leader = core.leader is not None and host.last_tick - host.led < core.options.election_ticks
-        return Before(core.term, core.vote, core.commit, last, progress, core.is_leader, has_leader)
+        return StateBeforeStep(core.term, core.vote, core.commit, last, progress, core.is_leader, has_leader)
 
-    def stepped(self, host: Host, core: Raft, message: Message, before: Before) -> None:
+    def stepped(self, host: RaftHost, core: Raft, message: Message, before: StateBeforeStep) -> None:
         """Check that the changes of a core follow from the message."""
         if core.term < before.term:
             self.fail(f"{host} goes back from term {before.term} to {core.term}")
@@ -197,7 +195,7 @@ class Checks(HostHooks):
         elif isinstance(message, Append) and message.term == core.term and core.is_leader:
             self.fail(f"{host} and node {message.source} lead in term {core.term}")
 
-    def _voted(self, host: Host, core: Raft, request: VoteRequest, before: Before) -> None:
+    def _voted(self, host: RaftHost, core: Raft, request: VoteRequest, before: StateBeforeStep) -> None:
         voted = core.vote is not None and (core.term, core.vote) != (before.term, before.vote)
         if not voted or core.vote == host.node:
             return
@@ -210,26 +208,28 @@ class Checks(HostHooks):
         if (request.last_term, request.last_index) < before.last:
             self.fail(f"{host} votes for an older log than its own {before.last}: {request}")
 
-    def _replied(self, host: Host, core: Raft, reply: AppendReply | SnapshotReply, before: Before) -> None:
+    def _replied(
+        self, host: RaftHost, core: Raft, reply: AppendReply | SnapshotReply, before: StateBeforeStep
+    ) -> None:
         leadership = core.leadership
         progress = None if leadership is None else leadership.progress.get(reply.source)
         if progress is None or not before.leads:
             return
         if progress.next <= progress.match:
-            self.fail(f"{host} sends node {reply.source} what it has: {progress}")
+            self.fail(f"{host} resends entries that node {reply.source} already has: {progress}")
         foreign = reply.to_incarnation != core.incarnation or reply.term != core.term
         if foreign and before.progress != (progress.match, progress.next, progress.active):
-            self.fail(f"{host} believes a reply to another life or term of it: {reply}")
+            self.fail(f"{host} accepts a reply addressed to another incarnation or term: {reply}")
         if before.progress is not None and progress.match < before.progress[0]:
-            self.fail(f"{host} believes less of node {reply.source} than before")
-        said = self._said.get((core.term, reply.source), 0)
+            self.fail(f"{host} has lowered the match index of node {reply.source}")
+        said = self._acked_index.get((core.term, reply.source), 0)
         if progress.match > said:
             self.fail(
-                f"{host} believes node {reply.source} to have {progress.match} in term {core.term}, "
-                f"it has said {said}"
+                f"{host} has for node {reply.source} the match index {progress.match} in term {core.term}, "
+                f"but that node has only acked {said}"
             )
 
-    def _followed(self, host: Host, core: Raft, message: Message) -> None:
+    def _followed(self, host: RaftHost, core: Raft, message: Message) -> None:
         """Check that a commit index comes from a message that proves that both logs are equal up to it."""
         if isinstance(message, Append):
             proven = message.prev_index + len(message.entries)
@@ -238,18 +238,21 @@ class Checks(HostHooks):
         else:
             proven = 0
         if core.commit > proven:
-            self.fail(f"{host} commits {core.commit} at a message that proves {proven}: {message}")
+            self.fail(
+                f"{host} commits {core.commit} on a message that only proves a match up to {proven}: "
+                f"{message}"
+            )
 
-    def sent(self, host: Host, message: Message) -> None:
-        """Check that a message says nothing that is not on the disk of its sender."""
+    def sent(self, host: RaftHost, message: Message) -> None:
+        """Check that everything a message promises is on its sender's disk."""
         assert host.storage is not None
         disk = host.storage.durable
         if message.term > disk.hard.term:
-            self.fail(f"{host} speaks in term {message.term}, its disk says {disk.hard.term}: {message}")
+            self.fail(f"{host} sends term {message.term}, but its disk has {disk.hard.term}: {message}")
         if isinstance(message, VoteReply):
             ballots = self._ballots.get(message.term, {})
             if message.granted and not message.pre and ballots.get(message.source) != message.target:
-                self.fail(f"{host} gives a vote that its disk does not: {message}, {disk.hard}")
+                self.fail(f"{host} grants a vote that is not on its disk: {message}, {disk.hard}")
         elif isinstance(message, AppendReply):
             if message.accepted:
                 self._acks(host, message, message.match)
@@ -262,16 +265,16 @@ class Checks(HostHooks):
         elif isinstance(message, SnapshotChunk):
             self._leads(host, message)
             if self._committed.get(message.meta.index) != message.meta.term:
-                self.fail(f"{host} sends a snapshot of what is not committed: {message.meta}")
+                self.fail(f"{host} sends a snapshot of uncommitted entries: {message.meta}")
 
-    def _leads(self, host: Host, message: Message) -> None:
+    def _leads(self, host: RaftHost, message: Message) -> None:
         if self._leaders.get(message.term) != host.node:
             self.fail(
                 f"{host} leads in term {message.term}, as node {self._leaders.get(message.term)} does: "
                 f"{message}"
             )
 
-    def _acks(self, host: Host, message: AppendReply | SnapshotReply, index: int) -> None:
+    def _acks(self, host: RaftHost, message: AppendReply | SnapshotReply, index: int) -> None:
         """Check that acked entries are on the disk, and are those of the leader."""
         assert host.storage is not None and host.node is not None
         disk = host.storage.durable
@@ -282,21 +285,20 @@ class Checks(HostHooks):
             term = disk.term_at(index)
             if index and None not in (term, wanted) and term != wanted:
                 self.fail(f"{host} acks {index} with an entry of term {term}, the leader's is of {wanted}")
-        elif index and wanted is not None and (index, wanted) not in self._had[host.node]:
+        elif index and wanted is not None and (index, wanted) not in self._ever_stored[host.node]:
             # A newer leader may have replaced the entry since, but the disk must have had it.
             self.fail(f"{host} acks {index}, which its disk never had: {message}")
         key = (message.term, host.node)
-        self._said[key] = max(self._said.get(key, 0), index)
+        self._acked_index[key] = max(self._acked_index.get(key, 0), index)
 
     def _leader_term_at(self, term: int, index: int) -> int | None:
-        """Return the term of the entry that the leader of a term has at an index, if that leader still
-        runs."""
+        """Return the term of the entry at `index` in the log of the leader of `term`, if still known."""
         storage = self._storages.get(self._leaders.get(term, 0))
         return None if storage is None or storage.view.hard.term != term else storage.view.term_at(index)
 
-    def _appends(self, host: Host, message: Append) -> None:
+    def _appends(self, host: RaftHost, message: Append) -> None:
         if message.commit > self.committed_to:
-            self.fail(f"{host} says that {message.commit} is committed, which is {self.committed_to}")
+            self.fail(f"{host} announces commit index {message.commit}, beyond {self.committed_to}")
         before = message.prev_term
         for index, entry in enumerate(message.entries, message.prev_index + 1):
             if entry.index != index or entry.term < before:
@@ -305,7 +307,7 @@ class Checks(HostHooks):
 
     # ---- cores ----
 
-    def handed_out(self, host: Host, core: Raft, ready: Ready) -> None:
+    def on_ready(self, host: RaftHost, core: Raft, ready: Ready) -> None:
         """Check that new entries are the same on all nodes, and follow the same entry."""
         assert host.storage is not None
         view = host.storage.view
@@ -336,7 +338,7 @@ class Checks(HostHooks):
                     self._changes(host, core, entry, at, members, new)
                 at, members = entry.index, new
 
-    def _changes(self, host: Host, core: Raft, entry: Entry, at: int, old: Members, new: Members) -> None:
+    def _changes(self, host: RaftHost, core: Raft, entry: Entry, at: int, old: Members, new: Members) -> None:
         """Check that a leader changes one voter at a time, and only when it may."""
         commit = self._seen[host.node or 0][1]
         if at > commit:
@@ -346,13 +348,13 @@ class Checks(HostHooks):
         if len(old.voters ^ new.voters) > 1:
             self.fail(f"{host} changes more than one voter, {sorted(old.voters)} to {sorted(new.voters)}")
         for node in new.voters - old.voters:
-            said = self._said.get((core.term, node), 0)
+            said = self._acked_index.get((core.term, node), 0)
             if said + core.options.promotion_lag < entry.index - 1:
-                self.fail(f"{host} gives node {node} a vote at {entry.index}, and it has {said}")
-            self._quiet_members[node] = host.last_tick
+                self.fail(f"{host} promotes node {node} at {entry.index}, which has only acked {said}")
+            self._promoted_at[node] = host.last_tick
         self._led_since[core.term] = host.last_tick  # from now on another majority counts
 
-    def look(self, host: Host, core: Raft) -> None:
+    def check_core(self, host: RaftHost, core: Raft) -> None:
         """Check a core after anything that may have changed it."""
         node = core.node_id
         now = (core.term, core.commit, core.role is Role.LEADER)
@@ -364,10 +366,10 @@ class Checks(HostHooks):
             self._elected(host, core)
         if core.commit != before[1]:
             if core.commit < before[1]:
-                self.fail(f"{host} takes back a commit, from {before[1]} to {core.commit}")
+                self.fail(f"{host} lowers its commit index from {before[1]} to {core.commit}")
             self._commits(host, core, before)
 
-    def _elected(self, host: Host, core: Raft) -> None:
+    def _elected(self, host: RaftHost, core: Raft) -> None:
         term, node = core.term, core.node_id
         first = self._leaders.setdefault(term, node)
         self._world.note("leader", host.number, node, term)
@@ -387,35 +389,35 @@ class Checks(HostHooks):
             self.fail(f"{host} leads in term {term} without entry {committed}, which is committed")
         newest = log.after(log.last_index - 1) if log.last_index > log.base_index else ()
         if not newest or newest[0].term != term or newest[0].kind is not EntryKind.EMPTY:
-            self.fail(f"{host} leads in term {term} without an entry of it")
+            self.fail(f"{host} leads in term {term} without appending an entry of that term")
         self._starts[term] = log.last_index
         self._led_since[term] = host.last_tick
-        self._quiet_members.clear()
+        self._promoted_at.clear()
 
-    def _commits(self, host: Host, core: Raft, seen: tuple[int, int, bool]) -> None:
+    def _commits(self, host: RaftHost, core: Raft, seen: tuple[int, int, bool]) -> None:
         before = seen[1]
         log, commit = core.log, core.commit
         term = log.term_at(commit)
-        # A leader that commits its own removal has led until then.
+        # A leader that commits its own removal has already stepped down, but committed as the leader.
         if (core.is_leader or seen == (core.term, before, True)) and commit > self.committed_to:
             if term != core.term:
                 self.fail(f"{host} commits {commit} of term {term} in term {core.term} by counting")
             voters = core.members.voters
-            having = sum((commit, term) in self._had.get(voter, ()) for voter in voters)
+            having = sum((commit, term) in self._ever_stored.get(voter, ()) for voter in voters)
             if having < len(voters) // 2 + 1:
                 self.fail(f"{host} commits {commit}, which {having} of {len(voters)} voters have on disk")
             self._agree(core)
         if commit > self.committed_to:
-            self.fail(f"{host} commits {commit}, and {self.committed_to} is committed")
+            self.fail(f"{host} commits {commit}, but leaders have only committed {self.committed_to}")
         for index in range(max(before, log.base_index) + 1, commit + 1):
             if log.term_at(index) != self._committed[index]:
                 self.fail(
                     f"{host} commits {index} of term {log.term_at(index)}, "
-                    f"committed is that of {self._committed[index]}"
+                    f"but the committed entry has term {self._committed[index]}"
                 )
 
     def _agree(self, core: Raft) -> None:
-        """Record that what a core has committed is committed."""
+        """Add the entries that a core has newly committed to the global committed log."""
         for index in range(self.committed_to + 1, core.commit + 1):
             term = core.log.term_at(index)
             assert term is not None
@@ -423,10 +425,8 @@ class Checks(HostHooks):
             self._committed_in[index] = core.term
         self.committed_to = core.commit
 
-    def idle(self, host: Host, core: Raft) -> None:
-        """Check that core and storage have the same log, members and hard state, once the storage has
-        everything that the core wants stored.
-        """
+    def idle(self, host: RaftHost, core: Raft) -> None:
+        """Check that an idle core has handed its whole log, membership and hard state to the storage."""
         assert host.storage is not None
         view, log = host.storage.view, core.log
         if (log.last_index, log.last_term) != (view.last_index, view.last_term):
@@ -435,15 +435,15 @@ class Checks(HostHooks):
                 f"on its disk it ends with {view.last_index} of term {view.last_term}"
             )
         at = view.members[-1][0]
-        # Both forget entries behind a snapshot, but not at the same time.
+        # Core and storage both drop the entries that a snapshot covers, but not at the same time.
         moved = at != log.members_index and min(at, log.members_index) > max(view.base_index, log.base_index)
         if moved or view.members[-1][1] != log.members:
-            self.fail(f"{host} goes by {log.members} of {log.members_index}, its log says {view.members[-1]}")
+            self.fail(f"{host} uses {log.members} from {log.members_index}, but stores {view.members[-1]}")
         if (view.hard.term, view.hard.vote) != (core.term, core.vote):
             self.fail(f"{host} is in term {core.term} voting for {core.vote}, its disk gets {view.hard}")
 
-    def applies(self, host: Host, core: Raft, entry: Entry) -> None:
-        """Check that an entry that is about to be applied is committed, next in order and on the own disk."""
+    def applies(self, host: RaftHost, core: Raft, entry: Entry) -> None:
+        """Check that the entry about to be applied is committed, next in order, and on the node's disk."""
         assert host.storage is not None
         if entry.index != host.machine.index + 1:
             self.fail(f"{host} applies {entry.index} after {host.machine.index}")
@@ -456,27 +456,25 @@ class Checks(HostHooks):
         if disk.base_index < entry.index and disk.term_at(entry.index) != entry.term:
             self.fail(f"{host} applies {entry.index}, which its disk does not have")
 
-    def applied(self, host: Host) -> None:
+    def applied(self, host: RaftHost) -> None:
         """Check that the state machine has the same state as all others had at this entry."""
         machine = host.machine
-        assert isinstance(machine, Machine)
+        assert isinstance(machine, ChecksumMachine)
         if self._chains.setdefault(machine.index, machine.chain) != machine.chain:
-            self.fail(f"{host} has another state than others at {machine.index}")
+            self.fail(f"{host} differs from the other state machines at index {machine.index}")
 
     # ---- clients ----
 
     def ack(self, client: int, number: int, index: int) -> None:
-        """A client got an ack for its command, with its index."""
+        """Record the ack of a client's command, and check that its entry is committed."""
         if index > self.committed_to:
             self.fail(f"command {client}:{number} was acked at {index}, committed is {self.committed_to}")
         self.acked.setdefault((client, number), index)
-        self.floor = max(self.floor, index)
 
-    def answered(self, host: Host, core: Raft, read: Any, index: int) -> None:
-        """Check that a linearizable read is answered by a new enough state, and that a majority has confirmed
-        it."""
+    def answered(self, host: RaftHost, core: Raft, read: Any, index: int) -> None:
+        """Check that a linearizable read sees all earlier commits, and that a majority has confirmed it."""
         if index < read.floor:
-            self.fail(f"{host} lets a read see {index}, and {read.floor} was acked before it began")
+            self.fail(f"{host} serves a read at {index}, but {read.floor} was committed before the read")
         self.reads += 1
         voters = core.members.voters
         confirmed = sum(
@@ -486,9 +484,9 @@ class Checks(HostHooks):
         if confirmed < len(voters) // 2 + 1:
             self.fail(f"{host} answers a read that {confirmed} of {len(voters)} voters have confirmed")
 
-    def kept(self, host: Host) -> None:
-        """Check at the end that a state has every acked command."""
-        assert isinstance(host.machine, Machine)
+    def kept(self, host: RaftHost) -> None:
+        """Check at the end of a run that a state machine contains every acked command."""
+        assert isinstance(host.machine, ChecksumMachine)
         for (client, number), index in self.acked.items():
             if host.machine.numbers.get(client, 0) < number:
                 self.fail(f"command {client}:{number}, acked at {index}, is missing from {host}")

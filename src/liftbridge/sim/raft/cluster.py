@@ -4,8 +4,8 @@ Clients send numbered commands one after another. Without an answer, they try an
 do. The checks compare the cluster with the answers that clients got. The operator replaces nodes whose disks
 are lost, and adds and removes members, always through the leader.
 
-Invariant: the operator never removes a disk if the remaining voters with disks would be no majority. No
-consensus protocol survives that.
+Invariant: the operator never wipes a disk unless a majority of the voters keeps theirs. No consensus protocol
+survives the loss of a majority.
 """
 
 from __future__ import annotations
@@ -13,21 +13,25 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from liftbridge.core.metadata.revision import RANDOM_BITS, Revision
-from liftbridge.core.raft import Members, NodeId, Options, Refusal, Snapshot, SnapshotMeta
+from liftbridge.core.raft import Members, NodeId, Options, Snapshot, SnapshotMeta
 from liftbridge.sim.disk import Files
-from liftbridge.sim.raft.checks import Checks
-from liftbridge.sim.raft.host import Host
-from liftbridge.sim.raft.machine import Machine, command
-from liftbridge.sim.world import MILLISECOND, World
+from liftbridge.sim.raft.checks import RaftChecks
+from liftbridge.sim.raft.host import RaftHost
+from liftbridge.sim.raft.machine import ChecksumMachine, command
+from liftbridge.sim.scheduler import MILLISECOND
+from liftbridge.sim.world import SimulatedWorld
 
-_READS = 40 * MILLISECOND  # between reads, on average
-_TIMEOUT = 300 * MILLISECOND  # of a client with one host
+_READ_INTERVAL = 40 * MILLISECOND  # on average
+_REQUEST_TIMEOUT = 300 * MILLISECOND  # until a client tries another host
 
 
 @dataclass
-class _Client:
-    """A client that sends commands; `number` is that of the current one, `attempt` counts the tries of
-    all."""
+class _RaftClient:
+    """A simulated client that proposes one command at a time.
+
+    `number` identifies the current command and `tries` counts its attempts. `attempt` counts over all
+    commands, so that late responses can be ignored.
+    """
 
     name: int
     number: int = 0
@@ -36,11 +40,10 @@ class _Client:
 
 
 class RaftCluster:
-    """Hosts with nodes, and clients, in a world.
+    """The hosts, clients and operator of a simulated Raft cluster.
 
     Attributes:
         hosts: all machines, also those without a member.
-        checks: the checks of the run.
         operations: how many commands and reads clients have begun.
         acked: how many commands were acked.
         proposing: whether clients begin new commands.
@@ -51,7 +54,7 @@ class RaftCluster:
 
     def __init__(
         self,
-        world: World,
+        world: SimulatedWorld,
         *,
         voters: int,
         spare: int,
@@ -61,10 +64,9 @@ class RaftCluster:
         pause: int,
         power: bool,
     ) -> None:
-        """Make `voters` initial members, `spare` machines without a node, and clients that wait up to `pause`
-        us between commands."""
+        """Start `voters` members and `spare` idle hosts. Clients wait up to `pause` µs between commands."""
         self.world = world
-        self.checks = Checks(world, power=power)
+        self.checks = RaftChecks(world, power=power)
         self.operations = 0
         self.acked = 0
         self.proposing = True
@@ -74,32 +76,33 @@ class RaftCluster:
         self._pause = pause
         self._places: dict[NodeId, int] = {}
         self.hosts = [
-            Host(world, self.checks, options, snapshot_every, self._places.get) for _ in range(voters + spare)
+            RaftHost(world, self.checks, options, snapshot_every, self._places.get)
+            for _ in range(voters + spare)
         ]
         members = Members(frozenset((number + 1) * 100 + 1 for number in range(voters)))
-        machine = Machine()
+        machine = ChecksumMachine()
         machine.index = machine.term = 1
         self.checks.bootstrap(1, 1, machine.chain)
         first = Snapshot(SnapshotMeta(1, 1, members), machine.state())
         for host in self.hosts[:voters]:
             self._found(host, first)
         for name in range(1, clients + 1):
-            client = _Client(name)
-            world.scheduler.after(self._some(pause), self._next, client)
-        world.scheduler.after(_READS, self._reading)
+            client = _RaftClient(name)
+            world.scheduler.after(self._random_below(pause), self._next, client)
+        world.scheduler.after(_READ_INTERVAL, self._reading)
 
-    def _found(self, host: Host, snapshot: Snapshot | None) -> None:
+    def _found(self, host: RaftHost, snapshot: Snapshot | None) -> None:
         host.found(snapshot)
         assert host.node is not None
         self._places[host.node] = host.number
 
-    def _some(self, most: int) -> int:
+    def _random_below(self, most: int) -> int:
         return int(self.world.random.random() * most)
 
     # ---- nodes ----
 
     @property
-    def leader(self) -> Host | None:
+    def leader(self) -> RaftHost | None:
         """The running leader of the newest term, if there is one."""
         leaders = [host for host in self.hosts if host.core is not None and host.core.is_leader]
         return max(leaders, key=lambda host: host.core.term if host.core else 0, default=None)
@@ -112,7 +115,7 @@ class RaftCluster:
             return Members()
         return max(cores, key=lambda core: (core.is_leader, core.log.last_term, core.log.last_index)).members
 
-    def host_of(self, node: NodeId) -> Host | None:
+    def host_of(self, node: NodeId) -> RaftHost | None:
         """Return the host of a node, unless its disk is gone."""
         number = self._places.get(node)
         if number is None or self.hosts[number].node != node:
@@ -121,7 +124,7 @@ class RaftCluster:
 
     # ---- clients ----
 
-    def _next(self, client: _Client) -> None:
+    def _next(self, client: _RaftClient) -> None:
         if self.proposing:
             self.operations += 1
             client.number += 1
@@ -130,8 +133,8 @@ class RaftCluster:
         else:
             self.world.scheduler.after(self._pause, self._next, client)
 
-    def _try(self, client: _Client, number: int) -> None:
-        """Propose a command to a host that leads or believes so, else to any host."""
+    def _try(self, client: _RaftClient, number: int) -> None:
+        """Propose a command to a host that believes it is the leader, or else to any host."""
         client.attempt += 1
         client.tries += 1
         attempt = client.attempt
@@ -141,22 +144,24 @@ class RaftCluster:
                 return
             client.attempt += 1
             if index is None:
-                self.world.scheduler.after(self._some(50 * MILLISECOND), self._again, client, client.attempt)
+                self.world.scheduler.after(
+                    self._random_below(50 * MILLISECOND), self._retry, client, client.attempt
+                )
                 return
             self.checks.ack(client.name, number, index)
             self.acked += 1
             self.world.note("ack", f"{client.name}:{number}", index)
-            self.world.scheduler.after(self._some(self._pause), self._next, client)
+            self.world.scheduler.after(self._random_below(self._pause), self._next, client)
 
         random = self.world.random
         leaders = [host for host in self.hosts if host.core is not None and host.core.is_leader]
         host = random.choice(leaders or self.hosts)
         proposed = host.propose(command(client.name, number), on_answer)
-        timeout = _TIMEOUT if proposed else self._some(40 * MILLISECOND)
+        timeout = _REQUEST_TIMEOUT if proposed else self._random_below(40 * MILLISECOND)
         if attempt == client.attempt:
-            self.world.scheduler.after(timeout, self._again, client, attempt)
+            self.world.scheduler.after(timeout, self._retry, client, attempt)
 
-    def _again(self, client: _Client, attempt: int) -> None:
+    def _retry(self, client: _RaftClient, attempt: int) -> None:
         if attempt != client.attempt:
             return
         if client.tries > 8 and self.world.random.random() < 0.3:
@@ -167,24 +172,21 @@ class RaftCluster:
 
     def _reading(self) -> None:
         self.read()
-        self.world.scheduler.after(self._some(2 * _READS), self._reading)
+        self.world.scheduler.after(self._random_below(2 * _READ_INTERVAL), self._reading)
 
     def read(self) -> None:
         """Read from every host that believes that it leads."""
         self.operations += 1
         for host in self.hosts:
             if host.core is not None and host.core.is_leader:
-                host.read(self.checks.floor)
+                host.read(self.checks.committed_to)
 
     # ---- operator ----
 
-    def change(self, what: str, node: NodeId) -> int | Refusal | None:
-        """Ask all hosts that believe that they lead to `add`, `promote`, `demote` or `remove` a node. Return
-        the last answer.
-        """
-        result: int | Refusal | None = None
+    def change(self, what: str, node: NodeId) -> None:
+        """Ask every self-declared leader to `add`, `promote`, `demote` or `remove` a node."""
         if what in ("demote", "remove") and self.wiped and node not in self.wiped:
-            return None  # all nodes that still have a disk are needed
+            return  # all nodes that still have a disk are needed
         for host in self.hosts:
             core = host.core
             if core is None or host.stopped or not core.is_leader:
@@ -199,16 +201,15 @@ class RaftCluster:
                 result = core.remove(node)
             self.world.note("members", host.number, what, node, result)
             host.work()
-        return result
 
-    def join(self, host: Host) -> None:
-        """Give a machine without a member a new node. A later `tend` adds it to the members."""
+    def join(self, host: RaftHost) -> None:
+        """Create a new node on an idle host. `repair_membership` later adds it to the members."""
         if host.runs:
             return
         self._found(host, None)
 
     def may_lose(self, node: NodeId) -> bool:
-        """Return whether a disk can go: a majority of the voters, in every node's view, must keep theirs."""
+        """Return whether a node's disk may be lost: in every node's view, a voter majority must remain."""
         gone = self.wiped | {node}
         for host in self.hosts:
             if host.core is not None:
@@ -217,8 +218,8 @@ class RaftCluster:
                     return False
         return True
 
-    def wipe(self, host: Host) -> bool:
-        """Replace the disk of a machine, for a new node; return whether that was possible."""
+    def wipe(self, host: RaftHost) -> bool:
+        """Replace the disk of a host, which becomes a new node. Return False if that is not safe now."""
         node = host.node
         if (
             node is None
@@ -232,8 +233,8 @@ class RaftCluster:
         self._found(host, None)
         return True
 
-    def back_up(self, host: Host) -> None:
-        """Back up the disk of a machine. Then its data gets a new revision, and all others know it."""
+    def back_up(self, host: RaftHost) -> None:
+        """Back up the disk of a host, then advance its data revision as a running server would."""
         if host.node is None or host.core is None:
             return
         revision = Revision(self.revisions.get(host.number, 0))
@@ -241,9 +242,11 @@ class RaftCluster:
         revision.issue(revision.following(self.world.random.getrandbits(RANDOM_BITS)))
         self.revisions[host.number] = revision.own
 
-    def restore(self, host: Host) -> bool:
-        """Restore the backup and start. A node that finds its data too old becomes a new node. Return False
-        if that is not possible yet."""
+    def restore(self, host: RaftHost) -> bool:
+        """Restart a host from its backup. Return False if that is not safe yet.
+
+        A node that detects that its data is outdated rejoins as a new node.
+        """
         node, stored, copy = self.copies[host.number]
         if node != host.node:
             return True
@@ -261,7 +264,7 @@ class RaftCluster:
             host.start()
         return True
 
-    def tend(self) -> None:
+    def repair_membership(self) -> None:
         """Repair the members by one step: remove nodes without a disk, add new nodes, or promote learners."""
         leader = self.leader
         if leader is None or leader.core is None:

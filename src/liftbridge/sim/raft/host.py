@@ -3,8 +3,8 @@
 The process can be killed, lose power, pause, and lose its disk. After a lost disk it is a new node with an id
 of its own. The cluster knows which node runs on which machine.
 
-Invariant: the orders of the core are carried out in their order: messages, storage, the messages that depend
-on storage, `persisted`.
+Invariant: the host executes each `Ready` in order: it sends the messages, stores the state, calls
+`persisted`, and then sends the messages that depend on the stored state.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from liftbridge.core.raft import (
     Stored,
 )
 from liftbridge.sim.disk import DiskFullError
-from liftbridge.sim.raft.machine import AnyMachine, Machine
-from liftbridge.sim.raft.storage import IDENTITY, JOURNAL, SNAPSHOT, DamagedError, Storage
-from liftbridge.sim.world import World
+from liftbridge.sim.raft.machine import ChecksumMachine, StateMachine
+from liftbridge.sim.raft.storage import IDENTITY, JOURNAL, SNAPSHOT, DamagedJournalError, RaftStorage
+from liftbridge.sim.world import SimulatedWorld
 
 TICK = 20_000  # microseconds
-_INBOX = 200  # messages that wait for a stopped process, as in socket buffers
+_MAX_BUFFERED_MESSAGES = 200  # messages buffered for a suspended process, like a socket buffer
 
 
-class Read(NamedTuple):
+class PendingRead(NamedTuple):
     """A linearizable read that waits for its answer.
 
     Attributes:
@@ -46,97 +46,94 @@ class Read(NamedTuple):
 
 
 class HostHooks:
-    """The hooks that a host calls. They do nothing here: `raft_checks.Checks` compares each step with all
-    earlier claims, and `cluster` follows the start and the end of processes.
+    """The callbacks through which a workload observes a `RaftHost`. The defaults do nothing.
 
     Attributes:
-        power: whether a process that ends at a write may take the power with it.
+        power: whether a crash during a write may also be a power loss.
     """
 
     def __init__(self, *, power: bool) -> None:
         self.power = power
 
-    def started(self, host: Host) -> None:
-        """A process has created its core from its disk."""
+    def started(self, host: RaftHost) -> None:
+        """Called when a process has created its core from the disk."""
 
-    def gone(self, host: Host, *, power: bool) -> None:
-        """A process has ended; with `power`, the machine too."""
+    def gone(self, host: RaftHost, *, power: bool) -> None:
+        """Called when a process has died. `power` is true after a power loss."""
 
-    def durable(self, node: NodeId, storage: Storage, records: Sequence[Any]) -> None:
-        """A disk has stored more records."""
+    def durable(self, node: NodeId, storage: RaftStorage, records: Sequence[Any]) -> None:
+        """Called when a sync has made more records durable."""
 
-    def ticked(self, host: Host, core: Raft) -> None:
+    def ticked(self, host: RaftHost, core: Raft) -> None:
         """Called after a tick."""
 
-    def before(self, host: Host, core: Raft, message: Message) -> Any:
+    def before(self, host: RaftHost, core: Raft, message: Message) -> Any:
         """Called before a message is stepped; `stepped` gets the result."""
 
-    def stepped(self, host: Host, core: Raft, message: Message, before: Any) -> None:
+    def stepped(self, host: RaftHost, core: Raft, message: Message, before: Any) -> None:
         """Called after a message was stepped."""
 
-    def sent(self, host: Host, message: Message) -> None:
-        """A message is sent."""
+    def sent(self, host: RaftHost, message: Message) -> None:
+        """Called before a message is sent."""
 
-    def handed_out(self, host: Host, core: Raft, ready: Ready) -> None:
-        """A core has returned what it wants done."""
+    def on_ready(self, host: RaftHost, core: Raft, ready: Ready) -> None:
+        """Called with each `Ready`, before it is executed."""
 
-    def look(self, host: Host, core: Raft) -> None:
-        """A core may have changed."""
+    def check_core(self, host: RaftHost, core: Raft) -> None:
+        """Called whenever the state of the core may have changed."""
 
-    def idle(self, host: Host, core: Raft) -> None:
-        """A core wants nothing more."""
+    def idle(self, host: RaftHost, core: Raft) -> None:
+        """Called when the core has no further `Ready`."""
 
-    def applies(self, host: Host, core: Raft, entry: Entry) -> None:
-        """An entry is about to be applied."""
+    def applies(self, host: RaftHost, core: Raft, entry: Entry) -> None:
+        """Called before an entry is applied."""
 
-    def applied(self, host: Host) -> None:
-        """The state machine has changed."""
+    def applied(self, host: RaftHost) -> None:
+        """Called after the state machine has changed."""
 
-    def answered(self, host: Host, core: Raft, read: Any, index: int) -> None:
-        """A read is answered."""
+    def answered(self, host: RaftHost, core: Raft, read: Any, index: int) -> None:
+        """Called when a linearizable read is answered."""
 
 
-class Host:
-    """A machine, with at most one process that runs a node.
+class RaftHost:
+    """A simulated machine that runs at most one Raft process.
 
     Attributes:
         number: the number of the machine in the world.
         node: the id of the node whose disk it has; None before the first.
-        core, storage, machine: the parts of the process; None when none runs.
-        stopped: whether the process exists but gets no CPU time.
+        core, storage: the parts of the process; None while it is down.
+        stopped: whether the process is suspended, as by SIGSTOP.
         waiting: the callbacks of proposed commands by index, with the terms of their entries.
-        taking: whether a snapshot of the state machine is being stored.
+        snapshotting: whether a snapshot of the state machine is being stored.
         last_tick: the number of ticks of this process.
         last_messages: the tick of the last message of each node.
         led: the tick of the last message of the leader.
         options, snapshot_every: the options of the core, and the number of entries between snapshots.
 
     Arguments:
-        world: the world that it is part of.
-        checks: the observer of the run.
-        where: returns the host of a node.
+        where: returns the host number of a node.
         machine: makes the state machine of a process.
         tick: the time between ticks in microseconds.
     """
 
     def __init__(
         self,
-        world: World,
+        world: SimulatedWorld,
         checks: HostHooks,
         options: Options,
         snapshot_every: int,
         where: Callable[[NodeId], int | None],
-        machine: Callable[[], AnyMachine] = Machine,
+        machine: Callable[[], StateMachine] = ChecksumMachine,
         tick: int = TICK,
     ) -> None:
         self.number = world.add_host()
         self.node: NodeId | None = None
         self.core: Raft | None = None
-        self.storage: Storage | None = None
+        self.storage: RaftStorage | None = None
         self.machine = machine()
         self.stopped = False
         self.waiting: dict[int, tuple[int, Callable[[int | None], None]]] = {}
-        self.taking = False
+        self.snapshotting = False
         self.last_tick = 0
         self.last_messages: dict[NodeId, int] = {}
         self.led = 0
@@ -144,7 +141,7 @@ class Host:
         self.snapshot_every = snapshot_every
         self.disk = world.disks[self.number]
         self.clock = world.clocks[self.number]
-        self.on_send: Callable[[Host, Message], None] | None = None
+        self.on_send: Callable[[RaftHost, Message], None] | None = None
         self._world = world
         self._checks = checks
         self._where = where
@@ -160,13 +157,13 @@ class Host:
 
     @property
     def runs(self) -> bool:
-        """Whether a process exists, fully started or not."""
+        """Whether a process exists, even if it is still starting."""
         return self.storage is not None
 
     # ---- start and end ----
 
     def found(self, snapshot: Snapshot | None) -> None:
-        """Create a node with an empty disk. It starts with a snapshot, or empty if it will join later."""
+        """Create a new node on a wiped disk, from a bootstrap snapshot or, if it joins later, empty."""
         assert not self.runs
         self._lives += 1
         self.disk.wipe()
@@ -182,15 +179,15 @@ class Host:
         self.start()
 
     def start(self) -> bool:
-        """Start a process. Return False if the disk is damaged, so that it must not run."""
+        """Start a process. Return False if the disk is too damaged for that."""
         assert not self.runs
         self._process += 1
         self._world.note("start", self.number, self.node)
         if not self.disk.read(IDENTITY):
             return False
         try:
-            self.storage = Storage(self.disk, self._died, self._synced)
-        except DamagedError as error:
+            self.storage = RaftStorage(self.disk, self._died, self._synced)
+        except DamagedJournalError as error:
             self._world.note("damaged", self.number, str(error))
             return False
         self.stopped = False
@@ -198,7 +195,7 @@ class Host:
         return True
 
     def _begin(self) -> None:
-        """Create the core from what the disk has."""
+        """Create the core from the stored state."""
         assert self.storage is not None and self.node is not None
         stored: Stored = self.storage.stored()
         self.machine = self._new_machine()
@@ -213,27 +210,27 @@ class Host:
         self.clock.after(int(random.random() * self._tick_time), self._tick, self._process)
 
     def kill(self) -> None:
-        """End the process now."""
-        if self.runs:
-            self._world.note("kill", self.number)
-            self.disk.kill()
-            self._gone(power=False)
+        self.crash(power=False)
 
-    def lose_power(self) -> None:
-        """Cut the power of the machine now."""
-        if self.runs:
-            self._world.note("power", self.number)
+    def crash(self, *, power: bool) -> None:
+        """Kill the process, if one is running. With `power`, the disk also loses unsynced writes."""
+        if not self.runs:
+            return
+        self._world.note("power" if power else "kill", self.number)
+        if power:
             self.disk.power_loss()
-            self._gone(power=True)
+        else:
+            self.disk.kill()
+        self._gone(power=power)
 
     def stop(self) -> None:
-        """Give the process no CPU time until `go_on`."""
+        """Suspend the process until `resume` is called."""
         if self.core is not None and not self.stopped:
             self._world.note("stop", self.number)
             self.stopped = True
 
-    def go_on(self) -> None:
-        """Continue a stopped process, with the messages that have waited for it."""
+    def resume(self) -> None:
+        """Resume a suspended process, and deliver the messages that were buffered meanwhile."""
         if not self.stopped:
             return
         self._world.note("go on", self.number)
@@ -245,21 +242,18 @@ class Host:
     def _gone(self, *, power: bool) -> None:
         self._process += 1
         self.core = self.storage = None
-        self.stopped, self.taking = False, False
+        self.stopped, self.snapshotting = False, False
         self._inbox.clear()
         waiting, self.waiting = self.waiting, {}
-        for _, tell in waiting.values():
-            tell(None)
+        for _, on_result in waiting.values():
+            on_result(None)
         self._checks.gone(self, power=power)
 
     def _died(self, error: Exception) -> None:
-        """End the process after a failed write: because of a fuse, possibly with a loss of power, or a full
-        disk."""
+        """Crash after a failed write. An injected crash may also be a power loss; a full disk never is."""
         self._world.note("died", self.number, type(error).__name__)
-        if isinstance(error, DiskFullError) or self._world.random.random() < 0.5 or not self._checks.power:
-            self.kill()
-        else:
-            self.lose_power()
+        power = not isinstance(error, DiskFullError) and self._world.random.random() >= 0.5
+        self.crash(power=power and self._checks.power)
 
     # ---- input of the core ----
 
@@ -276,11 +270,10 @@ class Host:
         self.work()
 
     def receive(self, source: int, message: Message) -> None:
-        """Take a message from the network."""
         if self.core is None:
             return
         if self.stopped:
-            if len(self._inbox) < _INBOX:
+            if len(self._inbox) < _MAX_BUFFERED_MESSAGES:
                 self._inbox.append(message)
             return
         self._take(message)
@@ -297,7 +290,7 @@ class Host:
         self._checks.stepped(self, core, message, before)
         self.work()
 
-    def rush(self) -> None:
+    def expire_election_timeout(self) -> None:
         """Let the election timeout pass at once, so that the node campaigns unless it leads."""
         core = self.core
         if core is None or self.stopped or core.is_leader:
@@ -309,9 +302,11 @@ class Host:
                 break
         self.work()
 
-    def propose(self, data: bytes, tell: Callable[[int | None], None]) -> bool:
-        """Propose a command, if this node leads. Return whether it was proposed. `tell` is called at most
-        once, with the index at which the command was applied, or None if that is unknown.
+    def propose(self, data: bytes, on_result: Callable[[int | None], None]) -> bool:
+        """Propose a command if this node leads, and return whether it did.
+
+        `on_result` is called at most once, with the index at which the command was applied, or with None if
+        the outcome is unknown.
         """
         core = self.core
         if core is None or self.stopped:
@@ -320,7 +315,7 @@ class Host:
         if index is None:
             return False
         self._world.note("propose", self.number, index, core.term, data)
-        self.waiting[index] = (core.term, tell)
+        self.waiting[index] = (core.term, on_result)
         self.work()
         return True
 
@@ -329,27 +324,27 @@ class Host:
         core = self.core
         if core is not None and not self.stopped and core.is_leader:
             self._world.note("read", self.number, floor)
-            core.read_index(Read(floor, core.sequence))
+            core.read_index(PendingRead(floor, core.sequence))
             self.work()
 
     # ---- output of the core ----
 
     def work(self) -> None:
-        """Do what the core wants done, until it wants nothing more."""
+        """Execute the core's `Ready` batches until none is left."""
         core = self.core
         assert core is not None
-        self._checks.look(self, core)
+        self._checks.check_core(self, core)
         while self.core is core and core.has_ready:
             self._do(core, core.ready())
             if self.core is core:
-                self._checks.look(self, core)
+                self._checks.check_core(self, core)
         if self.core is core:
             self._checks.idle(self, core)
 
     def _do(self, core: Raft, ready: Ready) -> None:
         storage = self.storage
         assert storage is not None
-        self._checks.handed_out(self, core, ready)
+        self._checks.on_ready(self, core, ready)
         for message in ready.messages:
             self._send(message)
         for context, index in ready.reads:
@@ -366,7 +361,7 @@ class Host:
             if ready.snapshot is not None:
                 self._restored(ready.snapshot)
             core.persisted(ready.token)
-            self._checks.look(self, core)
+            self._checks.check_core(self, core)
             for message in ready.later:
                 self._send(message)
             if self.core is core:
@@ -403,7 +398,7 @@ class Host:
         waiting = self.waiting.pop(entry.index, None)
         if waiting is not None:
             waiting[1](entry.index if waiting[0] == entry.term else None)
-        if not self.taking and entry.index - core.log.base_index >= self.snapshot_every:
+        if not self.snapshotting and entry.index - core.log.base_index >= self.snapshot_every:
             self._take_snapshot(core)
 
     def _take_snapshot(self, core: Raft) -> None:
@@ -411,7 +406,7 @@ class Host:
         machine = self.machine
         if core.snapshot is not None and machine.index - core.snapshot.meta.index < self.snapshot_every:
             return
-        self.taking = True
+        self.snapshotting = True
         members = core.log.members_at(machine.index)
         meta = SnapshotMeta(machine.index, machine.term, members)
         snapshot = Snapshot(meta, machine.state())
@@ -419,15 +414,15 @@ class Host:
 
         def done() -> None:
             if process == self._process:
-                self.taking = False
+                self.snapshotting = False
                 # The leader may have sent a newer snapshot meanwhile.
                 if meta.index > core.log.base_index:
                     core.compact(snapshot)
-                    self._checks.look(self, core)
+                    self._checks.check_core(self, core)
 
         self.storage.keep(snapshot, done)
 
-    def _synced(self, storage: Storage, records: Sequence[Any]) -> None:
+    def _synced(self, storage: RaftStorage, records: Sequence[Any]) -> None:
         if self.storage is storage and self.node is not None:
             self._checks.durable(self.node, storage, records)
 
@@ -442,4 +437,4 @@ class Host:
 
 
 def _nothing() -> None:
-    """Callback of a sync that nobody waits for."""
+    """Ignore the completion of a sync."""

@@ -16,12 +16,12 @@ from liftbridge.core.raft import Entry, EntryKind
 
 
 def command(client: int, number: int) -> bytes:
-    """The command of a client with that number. A retry has the same number."""
+    """Encode a client's numbered command. A retry has the same number."""
     return b"%d:%d" % (client, number)
 
 
-class AnyMachine(Protocol):
-    """What a host applies entries to; `index` and `term` are those of the last entry applied."""
+class StateMachine(Protocol):
+    """A Raft state machine. `index` and `term` belong to the last applied entry."""
 
     index: int
     term: int
@@ -33,16 +33,16 @@ class AnyMachine(Protocol):
         """Return the state for `restore`."""
 
     def restore(self, state: bytes) -> None:
-        """Take over the state `state`."""
+        """Replace the state by a result of `state`."""
 
 
-class Machine:
-    """The state after the entry `index`.
+class ChecksumMachine:
+    """A Raft state machine that applies each client command once and checksums the commands.
 
     Attributes:
-        index, term: of the last entry applied.
-        chain: checksum of all commands that had an effect.
-        numbers: the newest command of each client.
+        index, term: those of the last applied entry.
+        chain: the running checksum of all commands that took effect.
+        numbers: the number of each client's newest command.
     """
 
     __slots__ = ("chain", "index", "numbers", "term")
@@ -54,7 +54,6 @@ class Machine:
         self.numbers: dict[int, int] = {}
 
     def apply(self, entry: Entry) -> None:
-        """Apply an entry, which follows the last one."""
         self.index, self.term = entry.index, entry.term
         if entry.kind is not EntryKind.COMMAND:
             return
@@ -66,12 +65,10 @@ class Machine:
         self.chain = zlib.crc32(entry.data, self.chain)
 
     def state(self) -> bytes:
-        """Return the state for `restore`."""
         return json.dumps(
             [self.index, self.term, self.chain, sorted(self.numbers.items())], separators=(",", ":")
         ).encode()
 
     def restore(self, state: bytes) -> None:
-        """Take over the state `state`."""
         self.index, self.term, self.chain, numbers = json.loads(state)
         self.numbers = dict(map(tuple, numbers))

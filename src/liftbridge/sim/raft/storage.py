@@ -6,11 +6,11 @@ log. Records are never changed. An entry with an existing index replaces that en
 so that a crash can happen between any two writes. Jobs run one at a time, as in a worker thread. What arrives
 during a sync is written together afterwards, and shares the next sync.
 
-Each record says how many earlier records were synced when it was written. So a start can tell an incomplete
-end, which it truncates, from damage to synced records, which it refuses.
+Each record stores how many earlier records were synced when it was written. Recovery can therefore
+distinguish a torn tail, which it truncates, from damage to synced records, which it refuses.
 
-Invariants: the snapshot is on disk before the record that starts the log after it. The journal is on disk
-before a snapshot that belongs to it. A start syncs what it has read before anything relies on it.
+Invariants: a snapshot is on disk before the journal record that refers to it. Earlier journal records are on
+disk before a snapshot is written. Recovery syncs what it has read before anything relies on it.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from liftbridge.core.raft import (
     Stored,
     decode_members,
 )
-from liftbridge.sim.disk import DAMAGED, Disk, DiskFullError, FuseError
+from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk
 
 JOURNAL, SNAPSHOT, IDENTITY = "journal", "snapshot", "identity"
-_REWRITE = 60  # the journal is rewritten when it has so many records
+_COMPACTION_THRESHOLD = 60  # the journal is compacted when it has this many records
 
 _Record: TypeAlias = "tuple[HardState | Entry | SnapshotMeta, int]"
 _Done: TypeAlias = Callable[[], None]
 
 
-class DamagedError(Exception):
-    """Synced data is gone; the node must not start with the rest."""
+class DamagedJournalError(Exception):
+    """Synced data is missing from the simulated disk, so the node must not start."""
 
 
-class Image:
-    """The result of reading records: a hard state and a log, of which only terms and members are kept."""
+class JournalState:
+    """The state that a sequence of journal records describes: the hard state, and a log without payloads."""
 
     __slots__ = ("base_index", "base_term", "hard", "members", "terms")
 
@@ -71,7 +71,7 @@ class Image:
     def put(self, entry: Entry) -> None:
         """Append an entry, after removing those from its index on."""
         if entry.index > self.last_index + 1:
-            raise DamagedError(f"entry {entry.index} follows {self.last_index}")
+            raise DamagedJournalError(f"entry {entry.index} follows {self.last_index}")
         if entry.index <= self.last_index:
             del self.terms[entry.index - self.base_index - 1 :]
             while len(self.members) > 1 and self.members[-1][0] >= entry.index:
@@ -81,7 +81,7 @@ class Image:
             self.members.append((entry.index, decode_members(entry.data)))
 
     def begin(self, meta: SnapshotMeta) -> None:
-        """Begin the log behind a snapshot. Later entries stay if the log has the snapshot's last entry."""
+        """Make a snapshot the base of the log. Later entries stay if the log has its last entry."""
         if meta.index < self.base_index:
             return
         if self.term_at(meta.index) == meta.term:
@@ -102,28 +102,34 @@ class Image:
             self.begin(value)
 
 
-class Storage:
-    """The consensus state of one process on its disk.
+class RaftStorage:
+    """The Raft storage of one process on a simulated disk.
 
     Attributes:
-        view: the result of everything that the core has handed over, written or not.
-        durable: the part that survives any loss of power.
+        view: the state after all writes that the core has requested, finished or not.
+        durable: the state that would survive a power loss.
     """
 
     def __init__(
-        self, disk: Disk, died: Callable[[Exception], None], synced: Callable[[Storage, Sequence[Any]], None]
+        self,
+        disk: SimulatedDisk,
+        died: Callable[[Exception], None],
+        synced: Callable[[RaftStorage, Sequence[Any]], None],
     ) -> None:
-        """Read the disk. `died` is called when a write has ended the process, `synced` with the new records
-        when `durable` has changed. Raises DamagedError."""
-        self.view, self.durable = Image(), Image()
+        """Recover the state from the disk. Raises DamagedJournalError.
+
+        `died` is called when a write crashes the process, and `synced` with each batch of newly durable
+        records.
+        """
+        self.view, self.durable = JournalState(), JournalState()
         self._disk = disk
         self._died = died
         self._synced = synced
         self._jobs: list[tuple[Ready | Snapshot, _Done]] = []
         self._busy = True  # until `start` has finished
-        self._proof = 0
-        self._missing: list[SnapshotMeta] = []  # the record of a snapshot, if only that is on the disk
-        self._entries: list[Entry] = []  # those behind the snapshot
+        self._synced_records = 0
+        self._missing: list[SnapshotMeta] = []  # a snapshot's journal record that a crash has lost
+        self._entries: list[Entry] = []  # the entries after the snapshot
         self._snapshot: Snapshot | None = None
         self._recover()
 
@@ -137,12 +143,12 @@ class Storage:
         good = next((at for at, record in enumerate(records) if record is DAMAGED), len(records))
         proven = max((record[1] for record in records if record is not DAMAGED), default=0)
         if good < proven:
-            raise DamagedError(f"record {good} of the journal is damaged, and {proven} were synced")
+            raise DamagedJournalError(f"record {good} of the journal is damaged, and {proven} were synced")
         entries: dict[int, Entry] = {}
         for at, (value, _) in enumerate(records[:good]):
             if isinstance(value, SnapshotMeta) and value.index > have:
-                raise DamagedError(
-                    f"the log begins behind {value.index}, the snapshot is of {have}, record {at}"
+                raise DamagedJournalError(
+                    f"the log starts after {value.index}, the snapshot is of {have}, record {at}"
                 )
             self.view.take(value)
             if isinstance(value, Entry):
@@ -157,11 +163,11 @@ class Storage:
             self._disk.cut(JOURNAL, good)
 
     def start(self, done: _Done) -> None:
-        """Sync what was read; then call `done` and accept jobs. Raises FuseError."""
+        """Sync the recovered state, then call `done` and start accepting jobs."""
         length = len(self._disk.read(JOURNAL))
 
         def over() -> None:
-            self._proof = length
+            self._synced_records = length
             self.durable.hard = self.view.hard
             self.durable.base_index, self.durable.base_term = self.view.base_index, self.view.base_term
             self.durable.terms, self.durable.members = list(self.view.terms), list(self.view.members)
@@ -173,13 +179,13 @@ class Storage:
         self._disk.sync(over)
 
     def stored(self) -> Stored:
-        """Return what the core starts with."""
+        """Return the state from which the core starts."""
         return Stored(self.view.hard, self._snapshot, tuple(self._entries))
 
     # ---- jobs ----
 
     def save(self, ready: Ready, done: _Done) -> None:
-        """Store what a `Ready` wants stored. `done` is called when it is on the disk, in order."""
+        """Store the state and entries of a `Ready`. The `done` callbacks run in order, after the sync."""
         if ready.hard_state is not None:
             self.view.take(ready.hard_state)
         if ready.snapshot is not None:
@@ -190,7 +196,7 @@ class Storage:
         self._work()
 
     def keep(self, snapshot: Snapshot, done: _Done) -> None:
-        """Store a snapshot of the own state machine. The log begins behind it afterwards."""
+        """Store a snapshot of the local state machine, and make it the base of the log."""
         self._jobs.append((snapshot, done))
         self._work()
 
@@ -217,7 +223,7 @@ class Storage:
                 if ready.snapshot is not None:
                     break
             self._save(saves)
-        except (FuseError, DiskFullError) as error:
+        except (InjectedCrashError, DiskFullError) as error:
             self._died(error)
 
     def _save(self, saves: list[tuple[Ready, _Done]]) -> None:
@@ -240,14 +246,13 @@ class Storage:
         self._write(values, [then], last=False)
 
     def _write(self, values: list[Any], dones: list[_Done], *, last: bool = True) -> None:
-        """Append records and sync; then call the callbacks and, if this was the `last` step, begin the next
-        jobs."""
+        """Append records, sync them, and run the callbacks. If `last` is true, then start the next jobs."""
         values, self._missing = [*self._missing, *values], []
         if not values and self._disk.unsynced == 0:
             self._finish(values, 0, dones, last=last)
             return
         for value in values:
-            self._disk.append(JOURNAL, (value, self._proof))
+            self._disk.append(JOURNAL, (value, self._synced_records))
         length = len(self._disk.read(JOURNAL))
         self._disk.sync(lambda: self._finish(values, length, dones, last=last))
 
@@ -262,13 +267,13 @@ class Storage:
                 self._entries = [entry for entry in self._entries if entry.index > value.index]
                 if not self.durable.terms:
                     self._entries = []
-        self._proof = max(self._proof, length)
+        self._synced_records = max(self._synced_records, length)
         if values:
             self._synced(self, values)
         try:
             for done in dones:
                 done()
-        except (FuseError, DiskFullError) as error:
+        except (InjectedCrashError, DiskFullError) as error:
             self._died(error)
             return
         if last:
@@ -280,14 +285,14 @@ class Storage:
         self._work()
 
     def _install(self, snapshot: Snapshot, records: list[Any], dones: list[_Done], *, last: bool) -> None:
-        """Write and sync the snapshot, then the log behind it."""
+        """Write and sync a snapshot, then the journal records that follow it."""
         self._disk.replace(SNAPSHOT, [snapshot])
 
         def then() -> None:
             self._snapshot = snapshot
             try:
                 self._write(records, dones, last=last)
-            except (FuseError, DiskFullError) as error:
+            except (InjectedCrashError, DiskFullError) as error:
                 self._died(error)
 
         self._disk.sync(then)
@@ -301,11 +306,11 @@ class Storage:
 
     def _rewrite(self) -> None:
         """Rewrite the journal without obsolete records, if it has become long."""
-        if len(self._disk.read(JOURNAL)) < _REWRITE:
+        if len(self._disk.read(JOURNAL)) < _COMPACTION_THRESHOLD:
             self._over()
             return
         meta = None if self._snapshot is None else self._snapshot.meta
         values = [self.durable.hard, *([] if meta is None else [meta]), *self._entries]
         self._disk.replace(JOURNAL, [(value, 0) for value in values])
-        self._proof = 0
+        self._synced_records = 0
         self._disk.sync(lambda: self._finish([], len(values), [], last=True))
