@@ -8,11 +8,19 @@ import pytest
 from metadata_cases import create
 
 from liftbridge.core.metadata import activity
-from liftbridge.core.metadata.operations import DeleteStream
+from liftbridge.core.metadata.operations import (
+    DeleteStream,
+    JoinGroup,
+    LeaveGroup,
+    PauseStream,
+    ResumeStream,
+    SetStreamReadonly,
+)
 from liftbridge.core.metadata.placement import Placement
 from liftbridge.proto import api_pb2
 
 PLACE = Placement(("alpha",), "alpha")
+ID = uuid.UUID(int=1)
 
 
 @pytest.mark.parametrize(
@@ -42,26 +50,34 @@ def test_each_operation_has_its_event(operation, op, detail, expected):
 
 
 EVENTS = [
-    (activity.stream_created(1, "s", [0, 1]), "createStreamOp", {"stream": "s", "partitions": [0, 1]}),
-    (activity.stream_deleted(1, "s"), "deleteStreamOp", {"stream": "s"}),
     (
-        activity.stream_paused(1, "s", [2], resume_all=True),
+        activity.event_of(1, create("s", partitions=(PLACE, PLACE))),
+        "createStreamOp",
+        {"stream": "s", "partitions": [0, 1]},
+    ),
+    (activity.event_of(1, DeleteStream("s", ID)), "deleteStreamOp", {"stream": "s"}),
+    (
+        activity.event_of(1, PauseStream("s", ID, (2,), resume_all=True, time_ns=0)),
         "pauseStreamOp",
         {"stream": "s", "partitions": [2], "resumeAll": True},
     ),
-    (activity.stream_resumed(1, "s", [2]), "resumeStreamOp", {"stream": "s", "partitions": [2]}),
     (
-        activity.stream_readonly(1, "s", [2], readonly=True),
+        activity.event_of(1, ResumeStream("s", ID, (2,), 0)),
+        "resumeStreamOp",
+        {"stream": "s", "partitions": [2]},
+    ),
+    (
+        activity.event_of(1, SetStreamReadonly("s", ID, (2,), readonly=True, time_ns=0)),
         "setStreamReadonlyOp",
         {"stream": "s", "partitions": [2], "readonly": True},
     ),
     (
-        activity.group_joined(1, "g", "c", ["s", "t"]),
+        activity.event_of(1, JoinGroup("g", "c", ("s", "t"), "alpha")),
         "joinConsumerGroupOp",
         {"groupId": "g", "consumerId": "c", "streams": ["s", "t"]},
     ),
     (
-        activity.group_left(1, "g", "c", expired=True),
+        activity.event_of(1, LeaveGroup("g", "c", 1, expired=True)),
         "leaveConsumerGroupOp",
         {"groupId": "g", "consumerId": "c", "expired": True},
     ),

@@ -1,9 +1,9 @@
 """Assigns partitions to the members of a consumer group: evenly, and with few moves.
 
-A move has a cost: the new owner starts from the last checkpoint and repeats the messages after it. So an
-assignment starts from what the members have, gives them the free partitions, and then moves single partitions
-from members with many to members with few. It ends when nobody has two more than another member that could
-take one.
+A move has a cost: the new owner starts from the last checkpoint and reprocesses the messages after it. An
+assignment therefore starts from the current one, hands out the unassigned partitions, and then moves single
+partitions from heavily to lightly loaded members. It ends when no member has two partitions more than another
+member that could take one of them.
 
 Invariants, as long as the budget lasts (the first one always):
 - Every partition of a stream that a member wants belongs to exactly one member that wants it.
@@ -11,9 +11,9 @@ Invariants, as long as the budget lasts (the first one always):
   member that wants that stream.
 - Members that want the same streams differ by at most one partition in each of these streams.
 
-Each move reduces the sum of squares of the members' partitions, or keeps it and reduces that of their
-partitions per stream. So the process ends. A budget limits it nevertheless, because members choose their
-streams, and could create long chains of moves.
+Each move reduces the sum of squares of the members' partition counts, or keeps that sum and reduces the one
+per stream, so the process terminates. A budget limits it nevertheless, because members choose their streams
+and could create long chains of moves.
 
 The result depends on the arguments alone, and is part of the meaning of a stored operation. All brokers, and
 later versions that replay the journal, must compute the same assignment. If you change the result, give the
@@ -33,8 +33,7 @@ Share = Mapping[str, tuple[int, ...]]
 
 @dataclass
 class Budget:
-    """Limits the cost of balancing: `left` is the number of members that may still be examined. One budget
-    serves one operation."""
+    """The work limit for rebalancing in one operation. `left` members may still be examined."""
 
     left: int
 
@@ -49,18 +48,18 @@ def assign(members: Mapping[str, Share], partitions: Mapping[str, int], budget: 
 
     Returns the share of each member, in the order of `members`. An unchanged share is the same object.
     """
-    balance = _Balance(members, partitions, budget)
+    balance = _AssignmentBuilder(members, partitions, budget)
     balance.deal()
     while balance.level() and balance.spread():
         pass
     return balance.shares()
 
 
-class _Balance:
-    """The assignment during its computation.
+class _AssignmentBuilder:
+    """A consumer group assignment while it is being computed.
 
-    Lists of partitions are used as stacks: the last one added leaves first. So a partition that has moved
-        already moves on before one that has not.
+    The lists of partitions are used as stacks, so a partition that has already moved is moved again before
+    one that has not.
     """
 
     def __init__(self, members: Mapping[str, Share], partitions: Mapping[str, int], budget: Budget) -> None:
@@ -86,8 +85,7 @@ class _Balance:
         self._held = {stream: held[stream] for stream in sorted(held)}
 
     def deal(self) -> None:
-        """Give each unassigned partition to the member with the fewest partitions among those that want
-        it."""
+        """Give each unassigned partition to the least loaded member that subscribes to its stream."""
         for stream, held in self._held.items():
             count = self._partitions.get(stream, 0)
             if sum(map(len, held.values())) == count:
@@ -105,8 +103,7 @@ class _Balance:
                 self._total[consumer] = total
 
     def level(self) -> bool:
-        """Move partitions from members with many to members with few. Returns False when the budget is used
-        up."""
+        """Even out the members' total partition counts. Return False if the budget runs out."""
         moved = True
         while moved:
             moved = False
@@ -135,8 +132,7 @@ class _Balance:
         return True
 
     def spread(self) -> bool:
-        """Balance each stream among the members that want the same streams. Returns whether a partition
-        moved; then it is worth to level again."""
+        """Even out each stream among members with the same streams. Return whether a partition moved."""
         alike: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
         for consumer in self._total:
             alike[tuple(self._members[consumer])].append(consumer)
@@ -163,8 +159,7 @@ class _Balance:
             even = self._total[most] <= self._total[least]
             self._move(held, most, least)
             if even:
-                # Totals must not change, so another stream of which the other member has more goes the other
-                # way.
+                # The totals must not change, so move a partition of another stream in the opposite direction.
                 back = max(
                     (name for name in streams if name != stream),
                     key=lambda name: len(self._held[name][least]) - len(self._held[name][most]),

@@ -38,14 +38,10 @@ Step: TypeAlias = Mapping[PartitionKey, tuple[str, ...]]
 
 
 class Layout:
-    """The distribution of replicas during planning. Each planned step counts as executed.
+    """The placement of all replicas during planning. Each planned step counts as executed.
 
-    Partitions and streams are numbers here, in the given order, because there can be a hundred thousand of
-    them and they are examined very often.
-
-    Arguments:
-        streams: all streams.
-        brokers: the registry of brokers.
+    Partitions and streams are represented by their indices, because there can be a hundred thousand of them
+    and they are examined very often.
 
     Attributes:
         open: the brokers that may get replicas.
@@ -55,13 +51,13 @@ class Layout:
         brokers = list(brokers)
         self.open = sorted(broker.id for broker in brokers if broker.serves)
         self._racks = {broker.id: broker.rack or f"broker {broker.id}" for broker in brokers}
-        self._going = {broker.id for broker in brokers if broker.removing}
+        self._removing = {broker.id for broker in brokers if broker.removing}
         self._keys: list[PartitionKey] = []
         self._numbers: dict[PartitionKey, int] = {}  # created on demand
         self._stream_of: list[int] = []
         self._replicas: list[tuple[str, ...]] = []
         self._fixed: set[int] = set()  # partitions that only a removal changes
-        self._lost: dict[int, list[str]] = {}  # of moving partitions, the replicas that need another place
+        self._lost: dict[int, list[str]] = {}  # by moving partition, the dead replicas to replace
         self._leaderless: set[int] = set()
         self._held: Counter[str] = Counter()
         self._gains: dict[tuple[str, str], int] = {}
@@ -70,44 +66,44 @@ class Layout:
         dead = {broker.id for broker in brokers if not broker.alive}
         for number, stream in enumerate(streams):
             for partition in stream.partitions:
-                which = len(self._keys)
+                index = len(self._keys)
                 if partition.moving or partition.paused or not dead.isdisjoint(partition.replicas):
-                    self._fixed.add(which)
+                    self._fixed.add(index)
                 if not partition.leader:
-                    self._fixed.add(which)
-                    self._leaderless.add(which)
-                elif partition.moving and not self._going.isdisjoint(partition.replicas):
-                    needed = self._going.union(partition.adding)
-                    self._lost[which] = [each for each in partition.target if each in dead and each in needed]
+                    self._fixed.add(index)
+                    self._leaderless.add(index)
+                elif partition.moving and not self._removing.isdisjoint(partition.replicas):
+                    needed = self._removing.union(partition.adding)
+                    self._lost[index] = [each for each in partition.target if each in dead and each in needed]
                 self._keys.append((stream.stream_id, partition.id))
                 self._stream_of.append(number)
                 self._replicas.append(())
-                self._put(which, partition.target)
+                self._put(index, partition.target)
 
     @property
     def replicas(self) -> Step:
         """The planned replicas of all partitions."""
         return dict(zip(self._keys, self._replicas, strict=True))
 
-    def _put(self, which: int, replicas: tuple[str, ...]) -> None:
+    def _put(self, index: int, replicas: tuple[str, ...]) -> None:
         """Set the planned replicas of a partition."""
-        before, stream = self._replicas[which], self._stream_of[which]
+        before, stream = self._replicas[index], self._stream_of[index]
         for broker in before:
             if broker not in replicas:
                 self._held[broker] -= 1
-                del self._on[broker][stream][which]
+                del self._on[broker][stream][index]
                 if not self._on[broker][stream]:
                     del self._on[broker][stream]
         for broker in replicas:
             if broker not in before:
                 self._held[broker] += 1
-                self._on[broker][stream][which] = None
-        self._replicas[which] = replicas
+                self._on[broker][stream][index] = None
+        self._replicas[index] = replicas
 
     def _take(self, changes: Mapping[int, tuple[str, ...]]) -> Step:
-        for which, replicas in changes.items():
-            self._put(which, replicas)
-        return {self._keys[which]: replicas for which, replicas in changes.items()}
+        for index, replicas in changes.items():
+            self._put(index, replicas)
+        return {self._keys[index]: replicas for index, replicas in changes.items()}
 
     def _count(self, broker: str, stream: int) -> int:
         """Return the number of replicas of a stream on a broker."""
@@ -115,9 +111,9 @@ class Layout:
 
     # -- one partition
 
-    def _place_for(self, which: int, instead: str) -> str:
-        """Return the best broker for the replica of another broker, or "" if there is none."""
-        replicas, stream = self._replicas[which], self._stream_of[which]
+    def _place_for(self, index: int, instead: str) -> str:
+        """Return the best broker to take over the replica of the broker `instead`, or "" if there is none."""
+        replicas, stream = self._replicas[index], self._stream_of[index]
         racks = {self._racks.get(broker) for broker in replicas if broker != instead}
         return min(
             (broker for broker in self.open if broker not in replicas),
@@ -125,13 +121,13 @@ class Layout:
             default="",
         )
 
-    def _replaced(self, which: int, old: str, new: str) -> tuple[str, ...]:
-        return tuple(new if broker == old else broker for broker in self._replicas[which])
+    def _replaced(self, index: int, old: str, new: str) -> tuple[str, ...]:
+        return tuple(new if broker == old else broker for broker in self._replicas[index])
 
-    def _may_move(self, which: int, old: str, new: str) -> bool:
-        """Whether a replica can move to another broker without fewer racks for the partition."""
-        replicas = self._replicas[which]
-        if new in replicas or which in self._fixed:
+    def _may_move(self, index: int, old: str, new: str) -> bool:
+        """Whether a replica can move to another broker without reducing the partition's rack count."""
+        replicas = self._replicas[index]
+        if new in replicas or index in self._fixed:
             return False
         if self._racks[old] == self._racks[new]:
             return True
@@ -140,16 +136,16 @@ class Layout:
 
     def _movable(self, stream: int, old: str, new: str) -> int | None:
         """Return a partition of a stream whose replica can move from one broker to another."""
-        return next((which for which in self._on[old][stream] if self._may_move(which, old, new)), None)
+        return next((index for index in self._on[old][stream] if self._may_move(index, old, new)), None)
 
     def replace(self, where: PartitionKey, broker: str) -> tuple[str, ...]:
-        """Give the replica of a broker to another one, if there is any. Returns the partition's brokers."""
-        which = self._number(where)
-        if broker not in self._replicas[which]:  # it is moving away from there already
-            broker = self._replicas[which][0]
-        if place := self._place_for(which, broker):
-            self._put(which, self._replaced(which, broker, place))
-        return self._replicas[which]
+        """Move a broker's replica to the best other broker, if any. Return the partition's replicas."""
+        index = self._number(where)
+        if broker not in self._replicas[index]:  # it is moving away from there already
+            broker = self._replicas[index][0]
+        if place := self._place_for(index, broker):
+            self._put(index, self._replaced(index, broker, place))
+        return self._replicas[index]
 
     def _number(self, where: PartitionKey) -> int:
         if not self._numbers:
@@ -157,154 +153,156 @@ class Layout:
         return self._numbers[where]
 
     def resized(self, where: PartitionKey, factor: int, dispensable: Sequence[str]) -> tuple[str, ...]:
-        """Place a partition on the given number of brokers. Returns these brokers; fewer if there are not
-        enough.
+        """Give a partition `factor` replicas, or as many as there are brokers, and return them.
 
-        `dispensable` are those of its brokers that it can leave, in this order.
+        `dispensable` lists the brokers whose replicas may be dropped, in order of preference.
         """
-        which = self._number(where)
-        for broker in dispensable[: max(0, len(self._replicas[which]) - factor)]:
-            self._put(which, tuple(each for each in self._replicas[which] if each != broker))
-        while len(self._replicas[which]) < factor and (place := self._place_for(which, "")):
-            self._put(which, (*self._replicas[which], place))
-        return self._replicas[which]
+        index = self._number(where)
+        for broker in dispensable[: max(0, len(self._replicas[index]) - factor)]:
+            self._put(index, tuple(each for each in self._replicas[index] if each != broker))
+        while len(self._replicas[index]) < factor and (place := self._place_for(index, "")):
+            self._put(index, (*self._replicas[index], place))
+        return self._replicas[index]
 
     # -- steps
 
     def steps(self) -> Iterator[Step]:
         """Return all steps in the order of their execution."""
         yield from self.evacuation()
-        yield from self._into_racks()
-        while step := self._evened():
+        yield from self._rack_steps()
+        while step := self._even_out_brokers():
             yield step
         for stream in sorted(set(self._stream_of)):
             while step := self._spread_out(stream):
                 yield step
-        yield from self._led_evenly()
+        yield from self._leader_steps()
 
     def evacuation(self) -> Iterator[Step]:
-        """Move replicas off the brokers that are being removed, as far as other brokers have a place."""
-        for which, lost in self._lost.items():
+        """Move replicas off the brokers that are being removed, as far as other brokers can take them."""
+        for index, lost in self._lost.items():
             for broker in lost:
-                if place := self._place_for(which, broker):
-                    yield self._take({which: self._replaced(which, broker, place)})
-        for going in sorted(self._going):
-            for which in [each for held in self._on[going].values() for each in held]:
-                place = self._place_for(which, going)
-                if place and which not in self._lost and which not in self._leaderless:
-                    yield self._take({which: self._replaced(which, going, place)})
+                if place := self._place_for(index, broker):
+                    yield self._take({index: self._replaced(index, broker, place)})
+        for going in sorted(self._removing):
+            for index in [each for held in self._on[going].values() for each in held]:
+                place = self._place_for(index, going)
+                if place and index not in self._lost and index not in self._leaderless:
+                    yield self._take({index: self._replaced(index, going, place)})
 
-    def _into_racks(self) -> Iterator[Step]:
+    def _rack_steps(self) -> Iterator[Step]:
         if len(set(self._racks.values())) == len(self._racks):
             return
-        for which in range(len(self._keys)):
-            while which not in self._fixed and (step := self._apart(which)):
+        for index in range(len(self._keys)):
+            while index not in self._fixed and (step := self._move_to_new_rack(index)):
                 yield step
 
-    def _apart(self, which: int) -> Step | None:
-        """Spread a partition to one more rack, if there is one. The replica moves from the fullest broker of
-        a rack that has two."""
-        replicas = self._replicas[which]
+    def _move_to_new_rack(self, index: int) -> Step | None:
+        """Move one replica to an unused rack, from the fullest broker of a rack that has several."""
+        replicas = self._replicas[index]
         racks = Counter(self._racks.get(broker) for broker in replicas)
         twice = [broker for broker in replicas if racks[self._racks.get(broker)] > 1]
         for broker in sorted(twice, key=lambda each: (-self._held[each], each)):
-            place = self._place_for(which, broker)
+            place = self._place_for(index, broker)
             if place and self._racks[place] not in racks:
-                return self._take({which: self._replaced(which, broker, place)})
+                return self._take({index: self._replaced(index, broker, place)})
         return None
 
-    def _evened(self) -> Step | None:
+    def _even_out_brokers(self) -> Step | None:
         """Move a replica from a broker to another one that has at least two fewer."""
         fullest = sorted(self.open, key=lambda each: (-self._held[each], each))
         for old in fullest:
             for new in fullest[::-1]:
                 if self._held[old] - self._held[new] < 2:
                     break
-                which = self._best_to_move(old, new)
-                if which is not None:
-                    return self._take({which: self._replaced(which, old, new)})
+                index = self._best_to_move(old, new)
+                if index is not None:
+                    return self._take({index: self._replaced(index, old, new)})
         return None
 
     def _best_to_move(self, old: str, new: str) -> int | None:
         """Return a partition that can move from one broker to another, of the stream that benefits most.
 
-        Streams take turns. The first one that gains as much as the last move did is as good as any other, so
-        all streams are examined only once per round.
+        Streams are tried in rotation. The first one that gains as much as the previous move did is as good as
+        any other, so all streams are examined only once per rotation.
         """
         found: tuple[int, int, int] | None = None
         for stream in self._on[old]:
             gain = self._count(old, stream) - self._count(new, stream)
             if found is None or gain > found[0]:
-                which = self._movable(stream, old, new)
-                if which is not None:
-                    found = gain, stream, which
+                index = self._movable(stream, old, new)
+                if index is not None:
+                    found = gain, stream, index
                     if gain >= self._gains.get((old, new), gain + 1):
                         break
         if found is None:
             return None
-        self._gains[old, new], stream, which = found
+        self._gains[old, new], stream, index = found
         self._on[old][stream] = self._on[old].pop(stream)
-        return which
+        return index
 
     def _spread_out(self, stream: int) -> Step | None:
-        """Move a replica of a stream from a broker to another one that has at least two fewer of it. If this
-        would unbalance the brokers, a replica of another stream moves the other way."""
+        """Move a replica of a stream to a broker that has at least two fewer replicas of that stream.
+
+        If this would unbalance the brokers, a replica of another stream moves in the opposite direction.
+        """
         fullest = sorted(self.open, key=lambda each: (-self._count(each, stream), each))
         for old in fullest:
             for new in fullest[::-1]:
                 if self._count(old, stream) - self._count(new, stream) < 2:
                     break
-                which = self._movable(stream, old, new)
-                if which is None:
+                index = self._movable(stream, old, new)
+                if index is None:
                     continue
-                changes = {which: self._replaced(which, old, new)}
+                changes = {index: self._replaced(index, old, new)}
                 if self._held[old] > self._held[new]:
                     return self._take(changes)
-                back = self._to_go_back(stream, new, old)
+                back = self._swap_candidate(stream, new, old)
                 if back is not None:
                     return self._take({**changes, back: self._replaced(back, new, old)})
         return None
 
-    def _to_go_back(self, stream: int, old: str, new: str) -> int | None:
+    def _swap_candidate(self, stream: int, old: str, new: str) -> int | None:
         """Return a replica of another stream that can move without a worse distribution of that stream."""
         for other in self._on[old]:
             if other != stream and self._count(old, other) > self._count(new, other):
-                which = self._movable(other, old, new)
-                if which is not None:
-                    return which
+                index = self._movable(other, old, new)
+                if index is not None:
+                    return index
         return None
 
-    def _led_evenly(self) -> Iterator[Step]:
+    def _leader_steps(self) -> Iterator[Step]:
         """Reorder replicas until each broker is the preferred leader equally often. If two brokers have no
         common partition, the change goes through other brokers."""
         preferred: Counter[str] = Counter()
         passes: defaultdict[tuple[str, str], dict[int, None]] = defaultdict(dict)
         places = set(self.open)
-        for which, replicas in enumerate(self._replicas):
+        for index, replicas in enumerate(self._replicas):
             if replicas and replicas[0] in places:
                 preferred[replicas[0]] += 1
-                if which not in self._fixed:
+                if index not in self._fixed:
                     for other in places.intersection(replicas[1:]):
-                        passes[replicas[0], other][which] = None
+                        passes[replicas[0], other][index] = None
         while path := self._path(preferred, passes):
             changes: dict[int, tuple[str, ...]] = {}
             for old, new in pairwise(path):
-                which = next(iter(passes[old, new]))
-                replicas = self._replicas[which]
+                index = next(iter(passes[old, new]))
+                replicas = self._replicas[index]
                 for other in places.intersection(replicas[1:]):
-                    del passes[old, other][which]
-                changes[which] = (new, *(old if broker == new else broker for broker in replicas[1:]))
-            for which, replicas in changes.items():
+                    del passes[old, other][index]
+                changes[index] = (new, *(old if broker == new else broker for broker in replicas[1:]))
+            for index, replicas in changes.items():
                 for other in places.intersection(replicas[1:]):
-                    passes[replicas[0], other][which] = None
+                    passes[replicas[0], other][index] = None
             preferred[path[0]] -= 1
             preferred[path[-1]] += 1
             yield self._take(changes)
 
     def _path(self, preferred: Mapping[str, int], passes: Mapping[tuple[str, str], object]) -> list[str]:
-        """Return a path from a broker that is preferred too often to one that is preferred too seldom. Each
-        broker on it shares a partition with the next one, and is preferred there. Empty if there is no such
-        path."""
+        """Find a chain of brokers from one with too many preferred leaderships to one with too few.
+
+        Each broker in the chain is the preferred leader of a partition of which the next one has a replica.
+        The result is empty if there is no such chain.
+        """
         for first in sorted(self.open, key=lambda each: (-preferred[each], each)):
             before = {first: ""}
             waiting = deque([first])

@@ -32,13 +32,12 @@ class Ended(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RegisterBroker:
-    """A broker has started. It is fenced until it has caught up with the metadata (`UnfenceBroker`).
+    """The registration of a broker that has started. It is fenced until `UnfenceBroker` follows.
 
-    The index of the operation is its broker epoch. FAILED_PRECONDITION if the broker was removed, unless it
-    `returns`.
+    The index of the operation becomes the broker epoch. Fails with FAILED_PRECONDITION if the broker was
+    removed, unless `returns` is set.
 
     Attributes:
-        broker: its id.
         incarnation: UUID of this run. The operation has no effect if this run is already registered.
         addresses: for other brokers and clients.
         rack: "" for none.
@@ -48,7 +47,7 @@ class RegisterBroker:
             count as replicated.
         node_id: its Raft node id; a wiped disk gets a new one.
         lost: (stream UUID, partition id) of the replicas that cannot be read.
-        returns: whether a broker that was removed may register. It has begun anew, as another Raft node.
+        returns: whether a removed broker may register again, as a new Raft node with empty storage.
     """
 
     broker: str
@@ -62,7 +61,6 @@ class RegisterBroker:
     returns: bool = False
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.RegisterBroker(
             broker=self.broker,
             incarnation=self.incarnation.bytes,
@@ -79,13 +77,10 @@ class RegisterBroker:
 
 @dataclass(frozen=True, slots=True)
 class FenceBroker:
-    """A broker counts as dead: it leads nothing and leaves every ISR.
+    """The operation that declares a broker dead, so that it loses its leaderships and leaves every ISR.
 
-    NOT_FOUND if there is no such broker, FAILED_PRECONDITION if it has a newer registration or was removed.
-
-    Attributes:
-        broker, broker_epoch: the run of the broker.
-        suggested: the new leaders, as far as they can lead.
+    `suggested` names new leaders, which are used if they are eligible. Fails with NOT_FOUND for an unknown
+    broker, and with FAILED_PRECONDITION if the broker was removed or has a newer epoch.
     """
 
     broker: str
@@ -93,7 +88,6 @@ class FenceBroker:
     suggested: SuggestedLeaders = ()
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.FenceBroker(
             broker=self.broker, broker_epoch=self.broker_epoch, wishes=_encode_suggested(self.suggested)
         )
@@ -102,43 +96,43 @@ class FenceBroker:
 
 @dataclass(frozen=True, slots=True)
 class UnfenceBroker:
-    """A broker is alive and knows the metadata, so it may lead. Attributes and errors are those of
-    `FenceBroker`."""
+    """The operation that lets a live broker with current metadata lead. It fails like `FenceBroker`."""
 
     broker: str
     broker_epoch: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.UnfenceBroker(broker=self.broker, broker_epoch=self.broker_epoch)
         return envelope(internal_pb2.UNFENCE_BROKER, body)
 
 
 @dataclass(frozen=True, slots=True)
 class AdmitBroker:
-    """Like `UnfenceBroker`, but partitions with several replicas get no leader yet: the controller compares
-    their logs first (`comparison.py`). Attributes and errors are those of `FenceBroker`."""
+    """A variant of `UnfenceBroker` that elects no leader for partitions with several replicas.
+
+    The controller compares their logs first (`comparison.py`).
+    """
 
     broker: str
     broker_epoch: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.AdmitBroker(broker=self.broker, broker_epoch=self.broker_epoch)
         return envelope(internal_pb2.ADMIT_BROKER, body)
 
 
 @dataclass(frozen=True, slots=True)
 class DrainBroker:
-    """A broker is about to stop, so other brokers take over its leaderships if they can. Attributes and
-    errors are those of `FenceBroker`; FAILED_PRECONDITION also if it is fenced."""
+    """The operation that moves leaderships away from a broker that is about to stop.
+
+    It fails like `FenceBroker`, and with FAILED_PRECONDITION if the broker is fenced.
+    """
 
     broker: str
     broker_epoch: int
     suggested: SuggestedLeaders = ()
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.DrainBroker(
             broker=self.broker, broker_epoch=self.broker_epoch, wishes=_encode_suggested(self.suggested)
         )
@@ -147,30 +141,31 @@ class DrainBroker:
 
 @dataclass(frozen=True, slots=True)
 class UnregisterBroker:
-    """Remove a broker for good. Attributes and errors are those of `FenceBroker`; FAILED_PRECONDITION also if
-    it has a replica."""
+    """The operation that removes a broker permanently.
+
+    It fails like `FenceBroker`, and with FAILED_PRECONDITION if the broker still has a replica.
+    """
 
     broker: str
     broker_epoch: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.UnregisterBroker(broker=self.broker, broker_epoch=self.broker_epoch)
         return envelope(internal_pb2.UNREGISTER_BROKER, body)
 
 
 @dataclass(frozen=True, slots=True)
 class WithdrawReplicas:
-    """A broker withdraws replicas: it neither leads them nor is in sync until it has caught up. Errors are
-    those of `FenceBroker`. Partitions that do not exist are skipped.
+    """The operation that takes replicas of a broker out of leadership and ISR until they have caught up.
+
+    It fails like `FenceBroker`. Partitions that do not exist are skipped.
 
     Attributes:
-        broker, broker_epoch: as in `FenceBroker`.
         replicas: (stream UUID, partition id) of each.
         lost: whether they may lack committed messages.
         leader_epochs: one per replica, if the controller proposes the operation. A replica is skipped if its
             partition has another leader epoch. Empty if the broker proposes it.
-        suggested: the new leaders, as far as they can lead.
+        suggested: new leaders, which are used if they are eligible.
     """
 
     broker: str
@@ -181,7 +176,6 @@ class WithdrawReplicas:
     suggested: SuggestedLeaders = ()
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.WithdrawReplicas(
             broker=self.broker,
             broker_epoch=self.broker_epoch,
@@ -194,22 +188,18 @@ class WithdrawReplicas:
 
 
 class Mark(Enum):
-    """A mark that an operator sets on a broker. It lasts over restarts."""
+    """An operator's mark on a broker, which persists across restarts."""
 
-    DRAINED = 1  # it leads only what no other broker can lead, and gets no new partitions
-    REMOVED = 2  # the same, and its replicas move away; then it is removed
+    DRAINED = 1  # the broker leads only what no other can lead, and gets no new partitions
+    REMOVED = 2  # like DRAINED, but its replicas also move away, and then it is unregistered
 
 
 @dataclass(frozen=True, slots=True)
 class MarkBroker:
-    """Set or remove a mark on a broker. Repeating it has no effect.
+    """The idempotent operation that sets a mark on a broker, or with `end` clears it.
 
-    NOT_FOUND if there is no such broker. FAILED_PRECONDITION if it was removed, or if partitions need it.
-
-    Attributes:
-        broker: its id, for any run.
-        mark: the mark.
-        end: whether to remove the mark.
+    Fails with NOT_FOUND for an unknown broker, and with FAILED_PRECONDITION if the broker was removed or
+    partitions still need it.
     """
 
     broker: str
@@ -217,7 +207,6 @@ class MarkBroker:
     end: bool = False
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.MarkBroker(broker=self.broker, mark=self.mark.value, end=self.end)
         return envelope(internal_pb2.MARK_BROKER, body)
 
@@ -235,11 +224,11 @@ BrokerOperation: TypeAlias = (
 
 
 def decode_ended(number: int) -> Ended:
-    """Decode the end of a run. Raises OperationError for an unknown number."""
+    """Decode how a broker's last run ended. Raises OperationError for an unknown number."""
     try:
         return Ended(number)
     except ValueError:
-        raise OperationError(f"end of kind {number} is not known to this version of liftbridge") from None
+        raise OperationError(f"shutdown kind {number} is not known to this version of liftbridge") from None
 
 
 def _encode_replicas(replicas: tuple[tuple[uuid.UUID, int], ...]) -> list[internal_pb2.ReplicaId]:

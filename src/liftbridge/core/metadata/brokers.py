@@ -1,4 +1,4 @@
-"""The brokers of the cluster: who is registered, and who may lead.
+"""The registry of brokers: which ones exist, and which of them may lead.
 
 The registry has a record for each broker that ever registered and was not removed. It has nothing that
 depends on time, such as sessions and heartbeats. The controller observes those, and turns its conclusions
@@ -40,21 +40,20 @@ REMOVED_KEPT = 1024
 
 
 class BrokerState(Enum):
-    FENCED = 1  # nothing: it has just started, or sends no heartbeats
+    FENCED = 1  # it has just started or sends no heartbeats, and may not lead or join an ISR
     ACTIVE = 2
     DRAINING = 3  # it is about to stop: it follows, and leads only what no other broker can lead
-    REMOVED = 4  # it was removed for good
+    REMOVED = 4  # it was removed permanently
 
 
 @dataclass(frozen=True, slots=True)
 class Broker:
-    """A registered broker. Attributes are those of `RegisterBroker`.
+    """The metadata record of a registered broker. Most attributes are those of `RegisterBroker`.
 
     Attributes:
-        epoch: its broker epoch, the index of its registration.
-        state: its rights.
-        drained: whether an operator drains it: it should lead nothing and get no new partitions.
-        removing: whether an operator removes it, which includes draining.
+        epoch: the broker epoch, which is the index of its registration.
+        drained: whether an operator has drained it, so that it should lead nothing and get no new partitions.
+        removing: whether an operator is removing it, which implies draining.
     """
 
     id: str
@@ -71,17 +70,17 @@ class Broker:
 
     @property
     def serves(self) -> bool:
-        """Whether it may get partitions and leaderships: it is active and has no mark of an operator."""
+        """Whether the broker may get partitions and leaderships: it is active and not marked."""
         return self.state is BrokerState.ACTIVE and not self.marked
 
     @property
     def marked(self) -> bool:
-        """Whether an operator wants it to give up its leaderships."""
+        """Whether an operator has drained the broker or is removing it."""
         return self.drained or self.removing
 
     @property
     def alive(self) -> bool:
-        """Whether it is alive: it may follow, be in sync, and lead if necessary."""
+        """Whether the broker is unfenced, so that it may be in an ISR and lead if necessary."""
         return self.state in (BrokerState.ACTIVE, BrokerState.DRAINING)
 
 
@@ -173,7 +172,7 @@ class Brokers:
             if record is not None and record.incarnation == operation.incarnation:
                 return record
             if record is not None and record.state is BrokerState.REMOVED:
-                record = None  # it begins anew, without the marks of before
+                record = None  # a returning broker starts without its earlier marks
             record = Broker(
                 operation.broker,
                 operation.incarnation,

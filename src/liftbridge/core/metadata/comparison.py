@@ -1,15 +1,15 @@
-"""Compares the logs of a partition that nobody leads, and names the replica that is to lead.
+"""Compares the logs of a partition without a leader, and chooses the replica that should lead.
 
-The metadata knows which replicas have every committed message (`Partition.elr`), but not what their disks
-have lost since. A server often cannot tell by itself: a log that lost its end looks like one that was never
-longer. The other replicas can tell. So the controller asks all of them where their logs end. The one with
-most leads, whether or not the metadata counted on it.
+The metadata knows which replicas had every committed message (`Partition.elr`), but not what their disks have
+lost since. A server often cannot detect such a loss itself, because a log that lost its tail looks like one
+that was never longer. The controller therefore asks all replicas where their logs end, and the one with the
+longest log leads, whether or not the metadata lists it as eligible.
 
-This costs no committed message. A log that ends in the same leader epoch as a complete one, and not before
-it, contains it. A log that ends in a later epoch was copied from the leader of that epoch, which had
+This loses no committed message. A log that ends in the same leader epoch as a complete log, and not earlier,
+contains that log. A log that ends in a later epoch was copied from the leader of that epoch, which had
 everything, and nothing was committed in that epoch without the complete replica.
 
-Invariant: nobody is waited for without a limit. A replica that is alone after the time limit leads as it is.
+Invariant: the wait for replicas is limited. After the timeout, an eligible replica leads without comparison.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class Position:
 def suffices(partition: Partition, positions: Mapping[str, Position]) -> bool:
     """Whether the known positions are enough to elect a leader.
 
-    This is the case if all replicas have reported theirs, or a majority of the eligible ones with at least
-    one undamaged log.
+    This is the case if all replicas have reported, or if the eligible replicas that have reported are a
+    majority of all replicas.
     """
     eligible = sum(broker in partition.elr for broker in positions)
     return len(positions) == len(partition.replicas) or eligible > len(partition.replicas) // 2
@@ -56,11 +56,8 @@ def most_complete_leader(
 ) -> tuple[str, Mode]:
     """Return the replica that should lead, and the mode of its election.
 
-    The log with the last end wins; of equal ones, that with the fewest damaged offsets. If several remain,
-    eligible replicas take precedence.
-
-    Arguments:
-        positions: of the replicas that can lead, at least one of them eligible.
+    The log that ends last wins. Ties go to the fewest damaged offsets, and then to eligible replicas.
+    `positions` covers the replicas that can lead, and must include an eligible one.
     """
 
     def content(broker: str) -> tuple[int, int, int]:

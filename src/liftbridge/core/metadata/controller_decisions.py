@@ -1,4 +1,4 @@
-"""The decisions of the controller: which brokers are active, and who leads when that changes.
+"""The decisions of the controller: which brokers are alive, and which replicas lead their partitions.
 
 The controller is the Raft leader. It receives the heartbeats of the brokers, and proposes operations based on
 them and on the state. Nothing here changes the state. Operations are agreed on, checked and applied like any
@@ -60,17 +60,17 @@ from liftbridge.core.metadata.replicas import preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
 
 # Times in units of the session timeout.
-_LOOK = 1 / 8  # maximum time between two calls of `due`
-_AWAY = 1 / 2  # a longer time without a call means that this controller was suspended
-_AGAIN = 1.0  # until an operation with unknown outcome is proposed again
-_PAUSE = 1 / 8  # until a refused operation is proposed again
-_STABLE = 4.0  # time that a broker must be active before leaderships move back to it
-_FRESH = 1 / 4  # maximum age of its last heartbeat then
-_STALLED = 200.0  # time since its followers last reported it as stalled
-_MOVES_EVERY = 1 / 8  # between two batches of such moves
-_UNCLEAN = 1.0  # wait for other replicas, and for answers, before an unclean election
-_COMPARED = 1.0  # wait for other replicas before a complete one leads
-_DRAIN = 4.0  # time that a stopping broker waits for other replicas to be in sync
+_POLL_INTERVAL = 1 / 8  # maximum time between two calls of `due`
+_SUSPENDED_AFTER = 1 / 2  # a longer time without a call means that this controller was suspended
+_PROPOSAL_TIMEOUT = 1.0  # until an operation with unknown outcome is proposed again
+_RETRY_DELAY = 1 / 8  # until a refused operation is proposed again
+_MIN_UPTIME = 4.0  # time that a broker must be active before leaderships move back to it
+_MAX_HEARTBEAT_AGE = 1 / 4  # for a broker to which a leadership moves back
+_STALL_PENALTY = 200.0  # no leadership moves back to a broker for so long after it was reported as stalled
+_MOVE_INTERVAL = 1 / 8  # between two batches of moves back to preferred leaders
+_UNCLEAN_ELECTION_DELAY = 1.0  # wait for other replicas and their positions before an unclean election
+_COMPARISON_TIMEOUT = 1.0  # wait for the positions of other replicas before an eligible one leads
+_DRAIN_TIMEOUT = 4.0  # time that a stopping broker waits for other replicas to be in sync
 
 # Validity of an operator's request for an unclean election, in units of the session timeout.
 FORCED = 2.0
@@ -93,17 +93,15 @@ class HeartbeatResult(Enum):
 
 
 @dataclass(slots=True)
-class _Session:
-    """A run of a broker, as this controller knows it.
+class _BrokerSession:
+    """The controller's view of one run of a broker.
 
     Attributes:
-        epoch: its broker epoch.
-        begun: when this controller first saw it alive. Earlier silence does not count.
-        last_heartbeat: time of the last heartbeat.
-        leaving: since when it reports that it is stopping, or None.
-        yielding: whether it reports that it will stop and is transferring its leaderships.
-        active: since when it has been active, or None.
-        stalled: when it last lost partitions because its followers reported it as stalled.
+        begun: when this controller first saw the broker alive. Earlier silence does not count.
+        leaving: when the broker first reported that it is stopping, or None.
+        yielding: whether the broker will stop and is transferring its leaderships itself.
+        active: since when the broker has been active, or None.
+        stalled: when the broker last lost partitions because its followers reported it as stalled.
     """
 
     epoch: int
@@ -116,26 +114,25 @@ class _Session:
 
 
 @dataclass(slots=True)
-class _Proposed:
+class _PendingProposal:
     """An operation that `due` has returned.
 
     Attributes:
         kind: its type.
         epoch: the broker epoch or partition epoch on which it is based.
-        again: when the same operation may be proposed again.
+        retry_at: when the same operation may be proposed again.
         unknown: whether it may still take effect.
     """
 
     kind: type[object]
     epoch: int
-    again: float
+    retry_at: float
     unknown: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class _Stated:
-    """A reported position, and the epochs of its report. It is void if the broker or the partition has
-    another epoch now."""
+class _ReportedPosition:
+    """A replica's reported log end. It is valid only while the broker and partition keep these epochs."""
 
     broker_epoch: int
     epoch: int
@@ -143,8 +140,10 @@ class _Stated:
 
 
 class Control:
-    """The decisions of one controller. Each new controller creates a new object, so sessions start anew and
-    earlier silence of brokers does not count. All earlier operations must have been applied.
+    """The decision logic of one controller.
+
+    Each new controller creates a new instance, after it has applied all earlier operations. Sessions
+    therefore start afresh, and the earlier silence of a broker does not count.
 
     The answer to a confirmed heartbeat has the applied index of the state. It extends leases only at brokers
     that have applied the state up to there, because a broker may have been fenced and unfenced in between.
@@ -163,33 +162,29 @@ class Control:
         self._state = state
         self._session = session
         self._since = now
-        self._looked = now
-        self._hurry = True
-        self._sessions: dict[str, _Session] = {}
-        self._about_brokers: dict[str, _Proposed] = {}
-        self._about_leaders: dict[PartitionKey, _Proposed] = {}
-        self._about_groups: dict[str, _Proposed] = {}
-        self._stated: dict[PartitionKey, dict[str, _Stated]] = {}
+        self._last_poll = now
+        self._due_now = True
+        self._sessions: dict[str, _BrokerSession] = {}
+        self._broker_proposals: dict[str, _PendingProposal] = {}
+        self._leader_proposals: dict[PartitionKey, _PendingProposal] = {}
+        self._group_proposals: dict[str, _PendingProposal] = {}
+        self._reported: dict[PartitionKey, dict[str, _ReportedPosition]] = {}
         self._pending_work = PendingWork(state)
         self._leaderless_since: dict[PartitionKey, float] = {}
         self._forced: dict[PartitionKey, float] = {}
         self._moved = now
-        self._look_at_partitions(now)
-        self._look_at_brokers(now)
+        self._refresh_partitions(now)
+        self._refresh_sessions(now)
 
     # -- heartbeats
 
     def heartbeat(
         self, broker: str, broker_epoch: int, now: float, *, leaving: bool = False, yielding: bool = False
     ) -> HeartbeatResult:
-        """Handle a heartbeat. Returns the answer.
+        """Record a broker's heartbeat, and return the response.
 
-        Arguments:
-            broker, broker_epoch: the sender, as it identifies itself.
-            now: the time.
-            leaving: whether it is stopping and gives up its leaderships.
-            yielding: whether it will stop and is transferring its leaderships itself, so it must get no new
-                ones.
+        `leaving` means that the broker is stopping and gives up its leaderships. `yielding` means that it
+        will stop and is transferring them itself, so it must get no new ones.
         """
         record = self._state.brokers.get(broker)
         if record is None:
@@ -203,40 +198,34 @@ class Control:
         session.yielding = yielding
         if leaving and session.leaving is None:
             session.leaving = now
-            self._hurry = True
+            self._due_now = True
         if record.alive and not self._may_be_fenced(record):
             return HeartbeatResult.CONFIRMED
-        self._hurry = self._hurry or not leaving
+        self._due_now = self._due_now or not leaving
         return HeartbeatResult.FENCED
 
     def stalled(self, broker: str, now: float) -> None:
-        """The followers of a broker report that it is stalled although it sends heartbeats. For a while, no
-        leadership moves back to it."""
+        """Record that followers report a broker as stalled. No leadership moves back to it for a while."""
         session = self._sessions.get(broker)
         if session is not None:
             session.stalled = now
 
     def stated(self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, Position]) -> None:
-        """Handle the positions that a broker reports. Positions that were not requested are dropped.
-
-        Arguments:
-            broker, broker_epoch: the sender, as it identifies itself.
-            positions: all requested ones, or some of them.
-        """
+        """Record the log ends that a broker reports. Those that were not requested are ignored."""
         record = self._state.brokers.get(broker)
         if record is None or record.epoch != broker_epoch:
             return
-        self._look_at_partitions(self._looked)
+        self._refresh_partitions(self._last_poll)
         for where, position in positions.items():
             found = self._pending_work.leaderless.get(where)
             if found is not None and broker in self._questioned(*found):
-                stated = _Stated(broker_epoch, found[1].epoch, position)
-                self._stated.setdefault(where, {})[broker] = stated
-                self._hurry = True
+                stated = _ReportedPosition(broker_epoch, found[1].epoch, position)
+                self._reported.setdefault(where, {})[broker] = stated
+                self._due_now = True
 
     def wanted(self) -> Mapping[str, Sequence[PartitionKey]]:
         """Return the partitions by broker whose positions are needed and not yet known."""
-        self._look_at_partitions(self._looked)
+        self._refresh_partitions(self._last_poll)
         found: dict[str, list[PartitionKey]] = {}
         for where, (stream, partition) in self._pending_work.leaderless.items():
             known = self._positions(where, partition)
@@ -247,17 +236,19 @@ class Control:
         return {broker: questions for broker, questions in found.items() if questions}
 
     def force(self, partitions: Iterable[PartitionKey], now: float) -> None:
-        """Handle an operator's request for unclean elections. It has no effect on partitions that have a
-        leader. For others, it holds until they have one, or expires."""
-        self._look_at_partitions(now)
+        """Record an operator's request for unclean elections of partitions that have no leader.
+
+        The request holds for each partition until it has a leader or the request expires.
+        """
+        self._refresh_partitions(now)
         for where in partitions:
             if where in self._pending_work.leaderless:
                 self._forced[where] = now
-                self._hurry = True
+                self._due_now = True
 
     def forced(self, now: float) -> KeysView[PartitionKey]:
         """Return the requested partitions that still have no leader and whose request has not expired."""
-        self._look_at_partitions(now)
+        self._refresh_partitions(now)
         held = FORCED * self._session
         self._forced = {
             where: since
@@ -267,60 +258,65 @@ class Control:
         return self._forced.keys()
 
     def resolved(self, operation: Operation, now: float) -> None:
-        """The outcome of an operation from `due` is known: it was applied, or will never have an effect. Must
-        not be called while it may still take effect."""
+        """Record that an operation from `due` was applied, or that it can no longer take effect."""
         if isinstance(operation, FenceBroker | UnfenceBroker | AdmitBroker | DrainBroker):
-            self._resolve(self._about_brokers.get(operation.broker), operation, operation.broker_epoch, now)
+            self._resolve(
+                self._broker_proposals.get(operation.broker), operation, operation.broker_epoch, now
+            )
         elif isinstance(operation, ChangeLeaders):
             for change in operation.changes:
-                proposed = self._about_leaders.get((change.stream_id, change.partition))
+                proposed = self._leader_proposals.get((change.stream_id, change.partition))
                 self._resolve(proposed, operation, change.epoch, now)
 
-    def _resolve(self, proposed: _Proposed | None, operation: Operation, epoch: int, now: float) -> None:
+    def _resolve(
+        self, proposed: _PendingProposal | None, operation: Operation, epoch: int, now: float
+    ) -> None:
         if proposed is not None and proposed.kind is type(operation) and proposed.epoch == epoch:
             proposed.unknown = False
-            proposed.again = min(proposed.again, now + _PAUSE * self._session)
+            proposed.retry_at = min(proposed.retry_at, now + _RETRY_DELAY * self._session)
 
     # -- proposals
 
     def next_due(self) -> float:
         """Return the latest time for the next call of `due`."""
-        if self._hurry:
-            return self._looked
+        if self._due_now:
+            return self._last_poll
         ends = (
-            self._ends(session)
+            self._session_deadline(session)
             for broker, session in self._sessions.items()
-            if self._state.registry.alive(broker) and broker not in self._about_brokers
+            if self._state.registry.alive(broker) and broker not in self._broker_proposals
         )
-        return max(self._looked, min((self._looked + _LOOK * self._session, *ends)))
+        return max(self._last_poll, min((self._last_poll + _POLL_INTERVAL * self._session, *ends)))
 
     def due(self, now: float) -> list[Operation]:
         """Return the operations to propose now, in order. They count as proposed.
 
-        Call it when `next_due` says so, or more often. After a long time without calls, the controller was
-        suspended and starts to wait for heartbeats anew.
+        Call this no later than `next_due`. A long gap between calls means that the controller was suspended,
+        so all session timeouts start again.
         """
-        if now - self._looked > _AWAY * self._session:
+        if now - self._last_poll > _SUSPENDED_AFTER * self._session:
             self._since = now
-        self._looked = max(self._looked, now)
-        self._hurry = False
-        self._look_at_partitions(now)
-        self._look_at_brokers(now)
+        self._last_poll = max(self._last_poll, now)
+        self._due_now = False
+        self._refresh_partitions(now)
+        self._refresh_sessions(now)
         self.forced(now)
         found: list[Operation] = []
         for record in list(self._state.brokers.values()):
-            operation = self._about_broker(record, now)
+            operation = self._broker_operation(record, now)
             if operation is None:
                 continue
             if len(found) == BROKERS_AT_ONCE:
-                self._hurry = True
+                self._due_now = True
                 break
-            self._about_brokers[record.id] = _Proposed(type(operation), record.epoch, self._again(now))
+            self._broker_proposals[record.id] = _PendingProposal(
+                type(operation), record.epoch, self._retry_time(now)
+            )
             found.append(operation)
         changes = self._leader_changes(now)
         for change in changes:
-            proposed = _Proposed(ChangeLeaders, change.epoch, self._again(now))
-            self._about_leaders[change.stream_id, change.partition] = proposed
+            proposed = _PendingProposal(ChangeLeaders, change.epoch, self._retry_time(now))
+            self._leader_proposals[change.stream_id, change.partition] = proposed
         if changes:
             found.append(ChangeLeaders(tuple(changes)))
         found += self._coordinators(now)
@@ -328,24 +324,23 @@ class Control:
 
     # -- brokers
 
-    def _about_broker(self, record: Broker, now: float) -> Operation | None:
+    def _broker_operation(self, record: Broker, now: float) -> Operation | None:
         """Return the operation to propose about a broker, if any."""
         session = self._sessions.get(record.id)
-        proposed = self._about_brokers.get(record.id)
+        proposed = self._broker_proposals.get(record.id)
         if proposed is not None:
-            if now < proposed.again:
+            if now < proposed.retry_at:
                 return None
             if proposed.unknown and proposed.kind is FenceBroker:
                 # A fence cannot be withdrawn.
                 return self._fence(record, now)
-            del self._about_brokers[record.id]
+            del self._broker_proposals[record.id]
         if session is None or session.epoch != record.epoch or record.state is BrokerState.REMOVED:
             return None
         if not record.alive:
             if session.last_heartbeat + self._session > now and session.leaving is None:
                 return self._admit(record)
-            # It has registered and sent no heartbeats since. As long as it is in an ISR, nothing is committed
-            # there.
+            # The broker has sent no heartbeat since it registered, and blocks commits in every ISR it is in.
             lingers = self._state.in_sync(record.id) > 0 and self._silent(record, now)
             return self._fence(record, now) if lingers else None
         if self._silent(record, now) or self._drained(record, session, now):
@@ -355,8 +350,7 @@ class Control:
         return None
 
     def _admit(self, record: Broker) -> AdmitBroker | UnfenceBroker:
-        """Return the operation that admits a broker. If it shares partitions with others, logs are compared
-        first."""
+        """Return the operation that unfences a broker, with a log comparison if it shares partitions."""
         shares = any(
             record.id in partition.replicas and len(partition.replicas) > 1
             for _, partition in self._partitions()
@@ -369,12 +363,15 @@ class Control:
     def _fence(self, record: Broker, now: float) -> FenceBroker:
         return FenceBroker(record.id, record.epoch, self._suggested_leaders(record.id, now))
 
-    def _drained(self, record: Broker, session: _Session, now: float) -> bool:
-        """Whether a stopping broker may leave: it leads nothing that another broker could lead, and no
-        partition loses its minimum ISR while another replica is about to join it."""
+    def _drained(self, record: Broker, session: _BrokerSession, now: float) -> bool:
+        """Whether a stopping broker may be fenced now.
+
+        It must lead nothing that another broker could lead, and no partition may fall below its minimum ISR
+        while another replica could still join.
+        """
         if session.leaving is None or record.state is not BrokerState.DRAINING:
             return False
-        if now >= session.leaving + _DRAIN * self._session:
+        if now >= session.leaving + _DRAIN_TIMEOUT * self._session:
             return True
         fit = {broker for broker in self._state.brokers if broker != record.id and self._stays(broker, now)}
         for stream, partition in self._partitions():
@@ -388,8 +385,7 @@ class Control:
         return True
 
     def _suggested_leaders(self, broker: str, now: float) -> SuggestedLeaders:
-        """Suggest new leaders for the partitions of a broker, so that the operation does not choose silent
-        ones."""
+        """Suggest successors for a broker's leaderships, so that silent brokers are not chosen."""
         records = self._state.brokers
         unfit = {each for each in records if self._state.registry.alive(each) and not self._stays(each, now)}
         unfit.discard(broker)
@@ -409,7 +405,7 @@ class Control:
                 break
         return tuple(suggested)
 
-    def _look_at_brokers(self, now: float) -> None:
+    def _refresh_sessions(self, now: float) -> None:
         """Start sessions for live brokers, and drop completed proposals."""
         for record in self._state.brokers.values():
             if record.alive:
@@ -422,31 +418,31 @@ class Control:
                 self._session_of(record, now).active = None
             elif record.id in self._sessions:
                 self._sessions[record.id].active = None
-            proposed = self._about_brokers.get(record.id)
+            proposed = self._broker_proposals.get(record.id)
             if proposed is not None and _done(proposed, record, self._state.in_sync(record.id) > 0):
-                del self._about_brokers[record.id]
+                del self._broker_proposals[record.id]
         for broker in self._sessions.keys() - self._state.brokers.keys():
             del self._sessions[broker]
-            self._about_brokers.pop(broker, None)
+            self._broker_proposals.pop(broker, None)
 
-    def _session_of(self, record: Broker, now: float) -> _Session:
+    def _session_of(self, record: Broker, now: float) -> _BrokerSession:
         session = self._sessions.get(record.id)
         if session is None or session.epoch != record.epoch:
-            session = self._sessions[record.id] = _Session(record.epoch, now)
+            session = self._sessions[record.id] = _BrokerSession(record.epoch, now)
         return session
 
-    def _ends(self, session: _Session) -> float:
+    def _session_deadline(self, session: _BrokerSession) -> float:
         return max(session.begun, session.last_heartbeat, self._since) + self._session
 
     def _silent(self, record: Broker, now: float) -> bool:
         session = self._sessions.get(record.id)
         if session is None or session.epoch != record.epoch:
             return False
-        return now >= self._ends(session)
+        return now >= self._session_deadline(session)
 
     def _may_be_fenced(self, record: Broker) -> bool:
         """Whether a fence for this run of a broker has been proposed."""
-        proposed = self._about_brokers.get(record.id)
+        proposed = self._broker_proposals.get(record.id)
         return (
             proposed is not None
             and proposed.kind is FenceBroker
@@ -454,7 +450,7 @@ class Control:
             and proposed.epoch == record.epoch
         )
 
-    def _takes_part(self, broker: str, now: float) -> bool:
+    def _may_lead(self, broker: str, now: float) -> bool:
         """Whether a broker may get a leadership."""
         record = self._state.brokers.get(broker)
         return (
@@ -465,10 +461,10 @@ class Control:
         )
 
     def _stays(self, broker: str, now: float) -> bool:
-        """Whether it may get a leadership and is not stopping."""
+        """Whether a broker may get a leadership and is not stopping."""
         session = self._sessions.get(broker)
         return (
-            self._takes_part(broker, now)
+            self._may_lead(broker, now)
             and self._state.brokers[broker].state is BrokerState.ACTIVE
             and (session is None or (session.leaving is None and not session.yielding))
         )
@@ -476,36 +472,36 @@ class Control:
     # -- leaders
 
     def _leader_changes(self, now: float) -> list[LeaderChange]:
-        for where in [*self._about_leaders]:
+        for where in [*self._leader_proposals]:
             if self._is_completed(where, now):
-                del self._about_leaders[where]
+                del self._leader_proposals[where]
         changes: dict[PartitionKey, LeaderChange] = {}
         for change in self._proposals(now):
             where = (change.stream_id, change.partition)
-            if where in self._about_leaders or where in changes:
+            if where in self._leader_proposals or where in changes:
                 continue
             if len(changes) == CHANGES_AT_ONCE:
-                self._hurry = True
+                self._due_now = True
                 break
             changes[where] = change
         return list(changes.values())
 
     def _is_completed(self, where: PartitionKey, now: float) -> bool:
         """Whether a proposal about the leader of a partition is completed or may be repeated."""
-        proposed = self._about_leaders[where]
+        proposed = self._leader_proposals[where]
         stream = self._state.stream_by_id(where[0])
         if stream is None or where[1] >= len(stream.partitions):
             return True
-        return stream.partitions[where[1]].epoch != proposed.epoch or now >= proposed.again
+        return stream.partitions[where[1]].epoch != proposed.epoch or now >= proposed.retry_at
 
     def _proposals(self, now: float) -> Iterator[LeaderChange]:
         """Return changes of leaders, the most urgent first."""
         led = self._led()
         electorate = Electorate(self._state.registry, led)
         for where, (stream, partition) in self._pending_work.leaderless.items():
-            if where in self._about_leaders:
+            if where in self._leader_proposals:
                 continue
-            eligible = [each for each in partition.elr if self._takes_part(each, now)]
+            eligible = [each for each in partition.elr if self._may_lead(each, now)]
             if eligible:
                 leader, mode = self._compared(where, partition, eligible, electorate, now)
             else:
@@ -513,7 +509,7 @@ class Control:
             if leader:
                 led[leader] += 1
                 yield LeaderChange(stream.stream_id, partition.id, partition.epoch, leader, mode)
-        yield from self._given_up(electorate, led, now)
+        yield from self._handovers(electorate, led, now)
         if self._rebalance_leaders:
             yield from self._moves(now)
 
@@ -529,7 +525,7 @@ class Control:
         positions = {
             broker: position
             for broker, position in self._positions(where, partition).items()
-            if self._takes_part(broker, now) and not position.lost
+            if self._may_lead(broker, now) and not position.lost
         }
         if self._compares(partition) and not suffices(partition, positions):
             begun = [self._sessions[each].begun for each in partition.replicas if each in self._sessions]
@@ -537,7 +533,8 @@ class Control:
             # do not extend this time without limit.
             since = max(min(begun, default=now), self._leaderless_since[where])
             until = min(
-                max([since, *begun]) + _COMPARED * self._session, since + 2 * _COMPARED * self._session
+                max([since, *begun]) + _COMPARISON_TIMEOUT * self._session,
+                since + 2 * _COMPARISON_TIMEOUT * self._session,
             )
             if now < until:
                 return "", Mode.CLEAN
@@ -554,35 +551,40 @@ class Control:
     def _most_complete(
         self, where: PartitionKey, stream: Stream, partition: Partition, now: float
     ) -> tuple[str, Mode]:
-        """Return the new leader if no replica is complete, and the mode of the election; "" if there is none
-        yet."""
-        asked = self._asked(stream, partition)
+        """Choose a leader and an election mode when no replica is complete. "" means to keep waiting."""
+        asked = self._recovery_candidates(stream, partition)
         known = self._positions(where, partition)
-        fit = {each: known[each] for each in asked if each in known and self._takes_part(each, now)}
+        fit = {each: known[each] for each in asked if each in known and self._may_lead(each, now)}
         whole = {each: position for each, position in fit.items() if not position.lost}
         unclean = stream.guarantees.unclean_election
         if where in self._forced:
             # The wait for answers is limited.
-            if len(fit) < len(asked) and now < self._forced[where] + _UNCLEAN * self._session:
+            if len(fit) < len(asked) and now < self._forced[where] + _UNCLEAN_ELECTION_DELAY * self._session:
                 return "", Mode.FORCED
-            return _most(whole or fit), Mode.FORCED
+            return _longest_log(whole or fit), Mode.FORCED
         if recoverable(partition, self._state.registry):
             if len(fit) < len(asked):
                 return "", Mode.RECOVERED
             # A replica that lost more than unsynced messages is chosen only if the stream allows it.
-            return (_most(whole), Mode.RECOVERED) if whole or not unclean else (_most(fit), Mode.UNCLEAN)
+            return (
+                (_longest_log(whole), Mode.RECOVERED)
+                if whole or not unclean
+                else (_longest_log(fit), Mode.UNCLEAN)
+            )
         if not fit or not unclean:
             return "", Mode.UNCLEAN
         waited = now - self._leaderless_since[where]
-        enough = _UNCLEAN if len(fit) == len(asked) else 2 * _UNCLEAN
-        return (_most(whole or fit) if waited >= enough * self._session else ""), Mode.UNCLEAN
+        enough = _UNCLEAN_ELECTION_DELAY if len(fit) == len(asked) else 2 * _UNCLEAN_ELECTION_DELAY
+        return (_longest_log(whole or fit) if waited >= enough * self._session else ""), Mode.UNCLEAN
 
-    def _given_up(self, electorate: Electorate, led: dict[str, int], now: float) -> Iterator[LeaderChange]:
-        """Move leaderships away from brokers that are draining, marked, or about to lose the replica. A
-        marked broker replaces a stopping leader only if no other can."""
+    def _handovers(self, electorate: Electorate, led: dict[str, int], now: float) -> Iterator[LeaderChange]:
+        """Move leaderships away from brokers that are draining, marked, or about to lose the replica.
+
+        A marked broker takes over only from a stopping leader, and only if no other broker can.
+        """
         brokers = self._state.brokers
         for stream, partition in self._pending_work.unwanted.values():
-            if not self._takes_part(partition.leader, now):
+            if not self._may_lead(partition.leader, now):
                 continue
             leader = brokers[partition.leader]
             anybody = leader.state is BrokerState.DRAINING or not leader.marked
@@ -601,7 +603,7 @@ class Control:
 
     def _moves(self, now: float) -> Iterator[LeaderChange]:
         """Move some leaderships back to their preferred leaders."""
-        if now < self._moved + _MOVES_EVERY * self._session:
+        if now < self._moved + _MOVE_INTERVAL * self._session:
             return
         self._moved = now
         found = 0
@@ -610,11 +612,11 @@ class Control:
             if (
                 session is not None
                 and session.active is not None
-                and now >= session.active + _STABLE * self._session
-                and now >= session.stalled + _STALLED * self._session
-                and now < session.last_heartbeat + _FRESH * self._session
+                and now >= session.active + _MIN_UPTIME * self._session
+                and now >= session.stalled + _STALL_PENALTY * self._session
+                and now < session.last_heartbeat + _MAX_HEARTBEAT_AGE * self._session
                 and self._stays(change.leader, now)
-                and (change.stream_id, change.partition) not in self._about_leaders
+                and (change.stream_id, change.partition) not in self._leader_proposals
             ):
                 yield change
                 found += 1
@@ -626,9 +628,9 @@ class Control:
         alive = self._state.registry.alive
         if self._compares(partition) and any(map(alive, partition.elr)):
             return tuple(filter(alive, partition.replicas))
-        return self._asked(stream, partition)
+        return self._recovery_candidates(stream, partition)
 
-    def _asked(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
+    def _recovery_candidates(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
         """Return the replicas whose positions decide an election; empty if positions do not matter."""
         brokers = self._state.registry
         if recoverable(partition, brokers):
@@ -643,7 +645,7 @@ class Control:
         brokers = self._state.brokers
         return {
             broker: stated.position
-            for broker, stated in self._stated.get(where, {}).items()
+            for broker, stated in self._reported.get(where, {}).items()
             if stated.epoch == partition.epoch
             and broker in brokers
             and brokers[broker].epoch == stated.broker_epoch
@@ -658,32 +660,32 @@ class Control:
         serving = [broker for broker in staying if brokers[broker].serves]
         gone = {each.id for each in brokers.values() if not each.alive or (serving and each.marked)}
         orphans = [group for group in self._state.groups.values() if group.coordinator in gone]
-        self._about_groups = {
+        self._group_proposals = {
             group.group_id: proposed
             for group in orphans
-            if (proposed := self._about_groups.get(group.group_id)) is not None
+            if (proposed := self._group_proposals.get(group.group_id)) is not None
             and proposed.epoch == group.epoch
-            and now < proposed.again
+            and now < proposed.retry_at
         }
         for group in orphans:
-            if not staying or len(self._about_groups) >= CHANGES_AT_ONCE:
+            if not staying or len(self._group_proposals) >= CHANGES_AT_ONCE:
                 return
-            if group.group_id not in self._about_groups:
-                proposed = _Proposed(ChangeGroupCoordinator, group.epoch, self._again(now))
-                self._about_groups[group.group_id] = proposed
+            if group.group_id not in self._group_proposals:
+                proposed = _PendingProposal(ChangeGroupCoordinator, group.epoch, self._retry_time(now))
+                self._group_proposals[group.group_id] = proposed
                 coordinator = choose_coordinator(serving or staying, self._state.coordinated)
                 yield ChangeGroupCoordinator(group.group_id, coordinator, group.epoch)
 
     # -- the state
 
-    def _look_at_partitions(self, now: float) -> None:
+    def _refresh_partitions(self, now: float) -> None:
         """Update the partitions without leader or with an unwanted one, if the state has changed."""
         if not self._pending_work.update():
             return
         leaderless = self._pending_work.leaderless
         self._leaderless_since = {where: self._leaderless_since.get(where, now) for where in leaderless}
-        for where in self._stated.keys() - leaderless.keys():
-            del self._stated[where]
+        for where in self._reported.keys() - leaderless.keys():
+            del self._reported[where]
 
     def _partitions(self) -> Iterator[tuple[Stream, Partition]]:
         for stream in self._state.streams.values():
@@ -694,13 +696,12 @@ class Control:
         """Return the number of partitions that each broker leads. The caller may change it."""
         return {broker: self._state.load(broker).leaders for broker in self._state.brokers}
 
-    def _again(self, now: float) -> float:
-        return now + _AGAIN * self._session
+    def _retry_time(self, now: float) -> float:
+        return now + _PROPOSAL_TIMEOUT * self._session
 
 
-def _done(proposed: _Proposed, record: Broker, in_sync: bool) -> bool:
-    """Whether the broker has the state that the operation wanted, or another run. `in_sync`: whether any of
-    its replicas is in an ISR."""
+def _done(proposed: _PendingProposal, record: Broker, in_sync: bool) -> bool:
+    """Whether a proposal about a broker has taken effect or is obsolete. `in_sync`: it is in some ISR."""
     if record.epoch != proposed.epoch or record.state is BrokerState.REMOVED:
         return True
     if proposed.kind in (UnfenceBroker, AdmitBroker):
@@ -710,8 +711,8 @@ def _done(proposed: _Proposed, record: Broker, in_sync: bool) -> bool:
     return record.state is not BrokerState.ACTIVE
 
 
-def _most(positions: Mapping[str, Position]) -> str:
-    """Return the most complete replica; of equal ones, the one with the most on disk; "" if there is none."""
+def _longest_log(positions: Mapping[str, Position]) -> str:
+    """Return the replica with the longest log, or "". Ties go to the one that has synced most."""
     if not positions:
         return ""
     by_synced = sorted(positions, key=lambda each: (-positions[each].synced_offset, each))

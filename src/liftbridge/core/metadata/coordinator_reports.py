@@ -6,9 +6,9 @@ members repeat their reports.
 
 Invariants:
 - Each member counts once, and only while it is a member.
-- Reports about one coordinator never count against the next: whoever replaces the coordinator clears them.
+- Reports about one coordinator never count against the next: a coordinator change clears them.
 - Reports are dropped if none has arrived within the timeout, so that occasional ones do not add up.
-- There are never more reports than members. Whoever ends a group clears its reports.
+- There are never more reports than members. The end of a group clears its reports.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from liftbridge.core.metadata.groups import Group
 
 
 @dataclass
-class _Collected:
+class _GroupReports:
     """The members that reported the coordinator of a group, and the time of the last report."""
 
     coordinator: str
@@ -28,34 +28,28 @@ class _Collected:
 
 
 class CoordinatorReports:
-    """Counts reports. `timeout` is in the unit of the times that callers pass."""
+    """Counts the members' reports of unresponsive group coordinators. Reports expire after `timeout`."""
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
-        self._collected: dict[str, _Collected] = {}
+        self._collected: dict[str, _GroupReports] = {}
 
     def add(self, group: Group, consumer_id: str, now: float) -> bool:
-        """A member reports the coordinator of its group. Returns whether a majority has reported it.
-
-        Arguments:
-            group: the group; the report concerns its current coordinator.
-            consumer_id: the member.
-            now: the time.
-        """
+        """Record a member's report about its coordinator. Return whether a majority has reported it."""
         collected = self._collected.get(group.group_id)
         if (
             collected is None
             or collected.coordinator != group.coordinator
             or now - collected.last > self._timeout
         ):
-            collected = self._collected[group.group_id] = _Collected(group.coordinator, now)
+            collected = self._collected[group.group_id] = _GroupReports(group.coordinator, now)
         collected.last = now
         collected.reporters.add(consumer_id)
         collected.reporters.intersection_update(group.members)
         return 2 * len(collected.reporters) > len(group.members)
 
     def forget(self, group_id: str) -> None:
-        """The coordinator of the group has changed, or the group has ended."""
+        """Drop the reports of a group whose coordinator has changed, or that has ended."""
         self._collected.pop(group_id, None)
 
     def clear(self) -> None:

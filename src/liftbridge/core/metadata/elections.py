@@ -3,10 +3,9 @@
 Pure functions from one immutable partition to the next. The candidates, in this order:
 
 1. In-sync replicas. They have every committed message.
-2. Eligible leader replicas (ELR, KIP-966). If a replica leaves the ISR and too few stay to commit anything,
-   it still has every committed message, as long as they are too few. So it is remembered for that time.
-   Its disk may have lost something since, so the controller first compares it with the other replicas
-   (`comparison.py`).
+2. Eligible leader replicas (ELR, KIP-966). A replica that leaves the ISR while the ISR is too small to commit
+   still has every committed message, and stays eligible until the ISR is large enough again. Its disk may
+   have lost data since, so the controller first compares it with the other replicas (`comparison.py`).
 3. The most complete of the last known replicas, if both sets are empty because all members came back without
    their unsynced messages. If there was one, it leads again by itself. If there were several, all have to be
    active and report their positions (`most_complete`), as in KIP-966's balanced recovery.
@@ -41,26 +40,26 @@ class Loss(Enum):
 
 @dataclass(slots=True)
 class Electorate:
-    """The conditions of an election that do not depend on the partition.
+    """Ranks the candidates in partition leader elections.
 
     Attributes:
         brokers: the registry.
         led: number of partitions that each broker leads; elections update it.
-        wish: the leader that the proposer suggests; "" for none.
+        suggested: the leader that the proposer suggests; "" for none.
         compares: whether logs of eligible replicas are compared before one of them leads.
     """
 
     brokers: Brokers
     led: Mapping[str, int] = field(default_factory=dict)
-    wish: str = ""
+    suggested: str = ""
     compares: bool = False
 
     def best(self, partition: Partition, candidates: Iterable[str]) -> str:
         """Return the candidate that should lead, or "" if none can.
 
-        Brokers that give up leaderships are the last choice, above all those that are about to stop. Among
-        the others, precedence has the proposer's suggestion, then the preferred leader, then the one with the
-        fewest leaderships, then one in another rack than the last leader.
+        Brokers that are giving up leaderships come last, especially those about to stop. The others are
+        ranked in this order: the proposer's suggestion, the preferred leader, the fewest leaderships, and a
+        different rack than the last leader's.
         """
         records = self.brokers.by_id
         rack = records[partition.leader].rack if partition.leader in records else ""
@@ -70,7 +69,7 @@ class Electorate:
             return (
                 not record.serves,
                 record.state is not BrokerState.ACTIVE,
-                broker != self.wish,
+                broker != self.suggested,
                 partition.replicas[:1] != (broker,),
                 self.led.get(broker, 0),
                 record.rack == rack,
@@ -82,12 +81,9 @@ class Electorate:
 
 
 def most_complete(positions: Mapping[str, tuple[int, int]], preferred: Collection[str] = ()) -> str:
-    """Return the new leader for an unclean election: the replica with the highest (last epoch, next offset),
-    as in KIP-1275.
+    """Return the replica with the highest (last epoch, next offset), as KIP-1275 does.
 
-    Arguments:
-        positions: the position of each live replica; not empty.
-        preferred: among equal replicas, the earlier one in this list wins.
+    `positions` must not be empty. Ties go to the replica that comes first in `preferred`.
     """
     ranks = {broker: rank for rank, broker in enumerate(preferred)}
 
@@ -101,8 +97,7 @@ def most_complete(positions: Mapping[str, tuple[int, int]], preferred: Collectio
 def with_isr(partition: Partition, members: Collection[str], guarantees: Guarantees) -> Partition:
     """Return the partition with a new ISR and the resulting eligible replicas.
 
-    If the ISR has fewer than `min_isr` members, those that leave it become eligible, and eligible ones stay
-    so.
+    While the ISR is smaller than `min_isr`, replicas that leave it become eligible, and stay eligible.
     """
     isr = tuple(broker for broker in partition.replicas if broker in members)
     if len(isr) >= guarantees.min_isr:
@@ -116,8 +111,7 @@ def with_isr(partition: Partition, members: Collection[str], guarantees: Guarant
 
 
 def led_by(partition: Partition, leader: str, index: int, guarantees: Guarantees) -> Partition:
-    """Return the partition with a leader that has every committed message. `index` is that of the
-    operation."""
+    """Return the partition after the operation at `index` elects an in-sync or eligible leader."""
     assert leader in partition.isr or leader in partition.elr, (leader, partition)
     if leader not in partition.isr:
         partition = with_isr(partition, {*partition.isr, leader}, guarantees)
@@ -125,8 +119,7 @@ def led_by(partition: Partition, leader: str, index: int, guarantees: Guarantees
 
 
 def led_uncleanly_by(partition: Partition, leader: str, index: int) -> Partition:
-    """Return the partition with a leader that may lack committed messages. `index` is that of the
-    operation."""
+    """Return the partition after the operation at `index` elects a leader that may lack commits."""
     return partition._replace(
         leader=leader,
         isr=(leader,),
@@ -145,7 +138,7 @@ def offline(partition: Partition, index: int, guarantees: Guarantees) -> Partiti
 
 
 def running(partition: Partition, index: int, guarantees: Guarantees) -> Partition:
-    """Return a paused partition that runs again. It has no leader yet if the logs have to be compared."""
+    """Return a paused partition after it resumes. It has no leader yet if its logs must be compared."""
     partition = partition._replace(paused=False)
     if not partition.compares_on_resume:
         return partition
@@ -157,7 +150,7 @@ def elected(
 ) -> Partition:
     """Return the partition after an automatic election; it is offline if there is no candidate.
 
-    `not_by` is excluded.
+    The broker `not_by` is not a candidate.
     """
     leader = electorate.best(partition, _others(partition.isr, not_by))
     if not leader:
@@ -181,12 +174,9 @@ def without(
     *,
     loss: Loss,
 ) -> Partition:
-    """Return the partition after a replica left the ISR. The same object if nothing changes.
+    """Return the partition after a broker's replica has left the ISR, or the same object if unchanged.
 
-    Arguments:
-        broker: the broker of the replica.
-        index: the index of the operation.
-        loss: what the replica may lack. If it may lack anything, it must not lead before it has caught up.
+    If `loss` says that the replica may lack messages, it cannot lead before it has caught up.
     """
     leads = partition.leader == broker
     trusted = {*partition.isr, *(partition.elr if loss is not Loss.NONE else ())}
@@ -209,11 +199,10 @@ def without(
 def restarted(
     partition: Partition, broker: str, index: int, guarantees: Guarantees, electorate: Electorate
 ) -> Partition:
-    """Return the partition after a restart of a replica that has lost nothing. The same object if nothing
-    changes.
+    """Return the partition after a replica has restarted without loss, or the same object if unchanged.
 
-    The replica stays in the ISR, so nothing is committed without it. If all replicas restart and one does not
-    return, the others therefore have every committed message. But it loses its leaderships.
+    The replica loses its leadership but stays in the ISR, so nothing is committed without it. If all replicas
+    restart and one does not return, the others therefore have every committed message.
     """
     if partition.leader != broker:
         return partition

@@ -22,8 +22,8 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, inv
 from liftbridge.util.quantities import INT64_MAX
 
 # Applying an operation depends on these numbers, so they never change.
-KEPT = 1000
-MAX_AT_ONCE = 1000
+KEPT = 1000  # erasures that a partition remembers even after all replicas have completed them
+MAX_AT_ONCE = 1000  # offsets in one request
 MAX_REMEMBERED = KEPT + MAX_AT_ONCE
 
 
@@ -37,7 +37,7 @@ def check_offsets(offsets: Collection[int]) -> None:
 
 
 def check_room(stream: Stream, operation: EraseMessages) -> None:
-    """Raise MetadataError if an operation is invalid, or if the partition would remember too much."""
+    """Raise MetadataError if an erasure is invalid, or the partition has too many pending erasures."""
     check_offsets(operation.offsets)
     partition = stream.partitions[operation.partition]
     if len(_after(partition, operation).offsets) > MAX_REMEMBERED:

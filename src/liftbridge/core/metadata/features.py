@@ -62,7 +62,7 @@ FOLLOWING_LEVEL = 5
 # The releases that have raised the level, by their levels.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
 
-# What operators miss below a level. Guarantees need it in effect, and features only need it usable.
+# The features that are off below each level. A guarantee needs its level in effect, a feature only usable.
 _GUARANTEES = {
     COMPARISON_LEVEL: "comparison of the logs before a restarted replica leads",
     NUMBERS_LEVEL: "exactly-once publishing and the direct path",
@@ -82,7 +82,7 @@ _LEVELS: dict[type[object], int] = {
     AdmitBroker: COMPARISON_LEVEL,
     PurgeStream: 3,
     EraseMessages: 4,
-    ReassignPartitions: 1,  # the first version could decode it, but did not use it and ended it differently
+    ReassignPartitions: 1,  # 0.1.0 could decode this operation, but completed it differently
 }
 
 
@@ -120,17 +120,15 @@ def level_of(operation: Operation) -> int:
 
 
 def _level_of_settings(names: Container[str]) -> int:
-    """Versions that do not know a setting would drop it in their next snapshot."""
+    """Return the level that these settings need, because older versions would drop them from snapshots."""
     return max((setting.level for name, setting in FIELDS.items() if name in names), default=0)
 
 
 def check_level(operation: Operation, level: int, brokers: Iterable[Broker]) -> None:
-    """Raise FAILED_PRECONDITION if a broker does not support the operation, or if the broker that it admits
-    does not support the applied ones.
+    """Raise FAILED_PRECONDITION if an operation is incompatible with a broker's feature level.
 
-    Arguments:
-        level: the level that the cluster already needs.
-        brokers: all registered brokers.
+    That is the case if a registered broker does not support the operation, or if the operation registers a
+    broker that does not support `level`, the level in effect.
     """
     if isinstance(operation, RegisterBroker):
         if operation.feature_level < level:
@@ -161,7 +159,7 @@ def first_release_with(level: int) -> str:
 
 
 def disabled_features(in_effect: int, usable: int) -> list[str]:
-    """Describe what is off in a cluster with these levels (`ClusterState`), for people."""
+    """List the features that are off at these levels, as text for operators."""
     guarantees = [text for level, text in _GUARANTEES.items() if level > in_effect]
     return guarantees + [text for level, text in _FEATURES.items() if level > usable]
 

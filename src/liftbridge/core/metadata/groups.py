@@ -1,8 +1,8 @@
-"""Consumer groups: which members share the partitions of which streams.
+"""Consumer groups: their members, and the partitions assigned to each member.
 
-A group consists of members, each with the streams that it wants. Their partitions are distributed among the
-members (`assignment`). Every change of the assignment gives the group a new epoch: the index of the operation
-that caused it. A member sends the epoch that it knows, and learns from a rejection that it has to ask again.
+Each member subscribes to some streams, whose partitions are distributed among the members (`assignment.py`).
+Every change of the assignment gives the group a new epoch, the index of the operation that caused it. A
+member sends the epoch that it knows, and a rejection makes it fetch its assignment again.
 
 A `Group` is an immutable value. Only `ClusterState` changes `Groups`, the table of all groups, when it
 applies an operation: a member joins or leaves, the coordinator changes, or a stream is created or deleted. So
@@ -56,7 +56,7 @@ class Member:
         consumer_id: unique in its group.
         joined: index of the operation by which it joined. A consumer that leaves and rejoins is a new member.
         share: the streams that it wants, with the partitions assigned to it.
-        instance: tells this run of the consumer from others. Empty if its client has sent none.
+        instance: identifies this run of the consumer. Empty if its client has sent none.
     """
 
     consumer_id: str
@@ -114,18 +114,11 @@ def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tup
 
 
 def choose_coordinator(brokers: Collection[str], coordinated: Mapping[str, int]) -> str:
-    """Return the coordinator of a new group: the broker with the fewest groups; of equal ones, the first by
-    id.
-
-    Arguments:
-        brokers: the candidates, at least one.
-        coordinated: the number of groups that each broker coordinates; a missing broker has none.
-    """
+    """Choose the broker that coordinates the fewest groups, according to `coordinated`. Ties go by id."""
     return min(brokers, key=lambda broker: (coordinated.get(broker, 0), broker))
 
 
 def no_such_group(group_id: str) -> MetadataError:
-    """Return the error for a group that does not exist."""
     return MetadataError(
         MetadataCode.NOT_FOUND,
         f"there is no consumer group {shown(group_id)}; the first consumer that joins creates it",
@@ -139,7 +132,7 @@ def not_a_member(group: Group, consumer_id: str) -> MetadataError:
 
 
 def check_instance(group: Group, member: Member, instance: str) -> None:
-    """Refuse a call of an earlier run of a member, which has lost its place.
+    """Refuse a call from an earlier run of a member that has since been replaced.
 
     Clients that send no instance get FAILED_PRECONDITION, as if the consumer were no member. Others get
     ABORTED.
@@ -159,8 +152,7 @@ def refused(text: str) -> MetadataError:
 
 
 class Groups:
-    """All consumer groups. Only `ClusterState` calls the methods that change them, because it keeps the
-    order."""
+    """The table of all consumer groups. Only `ClusterState` may change it, in the order of the operations."""
 
     def __init__(self) -> None:
         self._groups: dict[str, Group] = {}
@@ -229,14 +221,13 @@ class Groups:
             )
 
     def stream_changed(self, index: int, name: str, streams: Mapping[str, Stream]) -> None:
-        """A stream was created or deleted, or its number of partitions changed."""
+        """Rebalance the groups of a stream that was created or deleted, or that got more partitions."""
         budget = Budget(BALANCING)
         for group_id in list(self._wanting.get(name, ())):
             group = replace(self._groups[group_id], epoch=index)
             self._put(_balanced(group, streams, budget))
 
     def encode(self) -> list[internal_pb2.GroupState]:
-        """Return all groups in encoded form."""
         return [_encode(group) for group in self._groups.values()]
 
     @classmethod

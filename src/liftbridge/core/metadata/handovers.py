@@ -1,9 +1,4 @@
-"""Chooses who leads the partitions of a broker that gives up its leaderships.
-
-Pure: from the current metadata to the changes that the broker then proposes.
-
-Tests: tests/system/clustering/test_leadership_transfer.py, tests/system/clustering/test_storage_failover.py.
-"""
+"""Chooses the successors for the partitions of a broker that gives up its leaderships."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Operations on mirrors. `CreateStream` creates one, and `mirrors.py` has the effects.
 
-All raise NOT_FOUND as `DeleteStream` does, and FAILED_PRECONDITION if the stream is no mirror.
+All fail with NOT_FOUND like `DeleteStream`, and with FAILED_PRECONDITION if the stream is not a mirror.
 """
 
 from __future__ import annotations
@@ -28,14 +28,13 @@ from liftbridge.proto import internal_pb2
 
 @dataclass(frozen=True, slots=True)
 class CheckMirror:
-    """Keep the result of comparing a partition with its source, for all later leaders."""
+    """The operation that records the result of comparing a mirror partition with its source."""
 
     name: str
     stream_id: uuid.UUID
     check: SourceCheck
 
     def encode(self) -> bytes:
-        """The stored form."""
         check = internal_pb2.SourceCheck(**self.check._asdict())
         body = internal_pb2.CheckMirror(name=self.name, stream_id=self.stream_id.bytes, check=check)
         return envelope(internal_pb2.CHECK_MIRROR, body)
@@ -43,14 +42,13 @@ class CheckMirror:
 
 @dataclass(frozen=True, slots=True)
 class FollowSource:
-    """Give a mirror the settings and subjects of its source, except where it has its own.
+    """The operation that copies the source's settings and subjects to a mirror, except for overrides.
 
     Attributes:
-        name, stream_id: as in `DeleteStream`.
         settings: all settings that the mirror is to have. None stands for the server's default.
         guarantees: those that follow from `settings`.
-        followed: replaces that of the mirror. Its `own` counts only if the mirror has none yet, because an
-            edit may have been applied since this operation was made.
+        followed: the mirror's new copied state. Its `own` is used only if the mirror has no such state yet,
+            because an edit may have been applied since this operation was proposed.
     """
 
     name: str
@@ -60,7 +58,6 @@ class FollowSource:
     followed: Followed
 
     def encode(self) -> bytes:
-        """The stored form."""
         body = internal_pb2.FollowSource(
             name=self.name,
             stream_id=self.stream_id.bytes,
@@ -73,25 +70,23 @@ class FollowSource:
 
 @dataclass(frozen=True, slots=True)
 class StopMirror:
-    """End the copying for good. This is the first step of a promotion."""
+    """The operation that permanently stops a mirror's copying, as the first step of a promotion."""
 
     name: str
     stream_id: uuid.UUID
 
     def encode(self) -> bytes:
-        """The stored form."""
         body = internal_pb2.StopMirror(name=self.name, stream_id=self.stream_id.bytes)
         return envelope(internal_pb2.STOP_MIRROR, body)
 
 
 @dataclass(frozen=True, slots=True)
 class PromoteMirror:
-    """Turn a stopped mirror into an ordinary stream. FAILED_PRECONDITION if a leader has changed.
+    """The operation that turns a stopped mirror into an ordinary stream, unless a leader has changed.
 
     Attributes:
-        name, stream_id: as in `DeleteStream`.
         next_offsets: where the partitions end, by id. Everything below is committed.
-        leader_epochs: of the leaders that have named these offsets.
+        leader_epochs: the epochs of the leaders that reported these offsets.
         state_ns: the time of the consumer state that the mirror has. 0 if none was copied.
     """
 
@@ -102,7 +97,6 @@ class PromoteMirror:
     state_ns: int = 0
 
     def encode(self) -> bytes:
-        """The stored form."""
         body = internal_pb2.PromoteMirror(
             name=self.name,
             stream_id=self.stream_id.bytes,

@@ -1,4 +1,4 @@
-"""The effect of operations on a mirror: from one immutable value to the next.
+"""Applies operations to mirrors.
 
 A mirror is a stream whose leaders copy a stream of another cluster (`broker/mirrors/`). A promotion has two
 steps. `StopMirror` ends the copying, so that the leaders can tell where their partitions end. `PromoteMirror`
@@ -8,7 +8,7 @@ Invariants:
 - All partitions of a mirror are readonly, and only a promotion changes that.
 - A mirror that has stopped never copies again, and neither does a partition that has diverged.
 - A setting that was chosen for the mirror does not follow the source until it is reset.
-- A promotion begins a new leader epoch in each partition. So no leadership both copies and records.
+- A promotion begins a new leader epoch in each partition. No epoch has both copied and new messages.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def created(stream: Stream, mirror: Mirror) -> Stream:
 
 
 def mirror_of(stream: Stream) -> Mirror:
-    """Return what a stream copies. Raises MetadataError FAILED_PRECONDITION if it is no mirror."""
+    """Return a stream's mirror state. Raises MetadataError FAILED_PRECONDITION if it is not a mirror."""
     if stream.mirror is None:
         text = f"stream {stream.name!r} is no mirror; `liftbridge mirror list` shows those that are"
         raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
@@ -55,7 +55,7 @@ def refuse_mirror(stream: Stream, consequence: str) -> None:
 
 
 def check_change(stream: Stream, operation: MirrorOperation) -> None:
-    """Raise the MetadataError with which `changed` would be wrong."""
+    """Raise MetadataError if the operation cannot be applied to this stream."""
     mirror = mirror_of(stream)
     if isinstance(operation, CheckMirror) and operation.check.partition >= len(stream.partitions):
         raise no_such_partition(stream, operation.check.partition)
@@ -69,7 +69,7 @@ def check_change(stream: Stream, operation: MirrorOperation) -> None:
 
 
 def changed(index: int, stream: Stream, operation: MirrorOperation) -> Stream:
-    """The stream as an operation, which has passed its check, makes it."""
+    """Return the stream after an operation that has passed `check_change`."""
     mirror = mirror_of(stream)
     if isinstance(operation, StopMirror):
         return replace(stream, mirror=replace(mirror, stopped=True))

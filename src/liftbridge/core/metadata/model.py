@@ -55,7 +55,7 @@ class Guarantees:
     synced: bool = False
 
 
-# Shared by the streams with default settings.
+# The default guarantees, shared by all streams that have them.
 NO_MORE = Guarantees()
 
 
@@ -64,7 +64,7 @@ class Erasures:
     """The erased messages of a partition (`erasures.py`).
 
     Attributes:
-        offsets: those of the latest erasures, the oldest erasure first.
+        offsets: the offsets of the latest erasures, the oldest erasure first.
         forgotten: the number of earlier erasures. Every replica has completed them.
         end: one more than the highest offset that was ever erased.
     """
@@ -103,12 +103,11 @@ class Partition(NamedTuple):
         readonly_times: when it became readonly or writable.
         elr: eligible leader replicas (KIP-966). They left the ISR when it had too few members to commit
             anything, so they have every committed message.
-        last_known: replicas that were in sync or eligible at the last time when enough were, and have lost
-            unsynced messages since. If no complete replica is left, the most complete of them has the most
-            messages.
+        last_known: replicas that were in sync or eligible when the ISR was last large enough, but may have
+            lost unsynced messages since. If no complete replica is left, one of these has the most messages.
         unclean_epoch: leader epoch of the last election that may have lost committed messages; 0 for none.
         adding: the replicas that a reassignment adds, until they are in sync.
-        removing: the replicas that it removes then.
+        removing: the replicas that the reassignment removes when it completes.
         running_for_move: whether the partition is paused but runs during its reassignment, because new
             replicas need a leader. It is paused again afterwards.
         purged: messages below this offset were removed by request. A log may still have them, but hides them.
@@ -148,11 +147,10 @@ class Partition(NamedTuple):
         return tuple(broker for broker in self.replicas if broker not in self.removing)
 
     def required_isr(self, guarantees: Guarantees) -> int:
-        """Return how many replicas have to be in sync before a message is committed: the minimum ISR of the
-        stream, and at most all replicas.
+        """Return the ISR size needed to commit: the stream's minimum ISR, capped by the replica count.
 
-        Replicas that a reassignment adds do not count yet. But once a replica has left the ISR, it may be
-        eligible to lead. Then nothing may be committed without it, so all replicas count.
+        Replicas that a reassignment is adding do not count, unless a replica has left the ISR. That replica
+        may be eligible to lead, and nothing may then be committed without it.
         """
         left = self.elr or self.last_known
         return min(guarantees.min_isr, len(self.replicas) - (0 if left else len(self.adding)))
@@ -163,8 +161,8 @@ class SourceCheck(NamedTuple):
 
     Attributes:
         partition: its id.
-        unclean_epoch: the last unclean election in the source that has lost nothing that the mirror has.
-        divergence: why the partition is not copied any more. Empty while it is.
+        unclean_epoch: the source's last unclean election that is known not to affect the mirror's messages.
+        divergence: why the partition is no longer copied; empty while it is copied.
     """
 
     partition: int
@@ -178,10 +176,10 @@ OWN_SUBJECTS = "subjects"
 
 @dataclass(frozen=True, slots=True)
 class Followed:
-    """What a mirror has taken over from its source besides messages.
+    """The state other than messages that a mirror has copied from its source.
 
     Attributes:
-        subjects: those that the source had. A change of them is applied to the mirror's subjects.
+        subjects: the source's subjects when last copied. Changes to them are applied to the mirror.
         own: the settings that were chosen for the mirror, and so do not follow the source.
         state_ns: the consumer state is at least as recent as this time. 0 if it was never copied.
         all_state: whether the source exports all kinds of state. Older versions export only cursors.
@@ -199,14 +197,14 @@ class Followed:
 
 @dataclass(frozen=True, slots=True)
 class Mirror:
-    """What a mirror copies (`mirrors.py`). It has no address and no secret: each server has its own.
+    """The source and state of a mirror stream. Addresses and secrets are in each server's configuration.
 
     Attributes:
         source: the name of the other cluster in the configuration of the servers.
         stream: the name of the stream there.
-        creation_ns: when that stream was created. It tells it from a later one with the same name.
+        creation_ns: the creation time of that stream, which distinguishes it from a later one of that name.
         stopped: whether a promotion has begun. Nothing is copied from then on.
-        checks: of the partitions that have needed one, ordered by id.
+        checks: the results of comparisons with the source, ordered by partition id.
         followed: None until the cluster has `FOLLOWING_LEVEL` and has reached the source.
     """
 
@@ -224,7 +222,7 @@ class Mirror:
 
 @dataclass(frozen=True, slots=True)
 class Stream:
-    """A stream.
+    """The metadata of a stream.
 
     Attributes:
         name: unique among existing streams.
@@ -232,15 +230,15 @@ class Stream:
         group: NATS queue group of the subscriptions, empty for none.
         stream_id: UUID, never reused; directories and internal addresses contain it.
         creation_ns: time of its creation, ns since the epoch.
-        settings: its overrides.
+        settings: the settings that override the server's defaults.
         partitions: by partition id.
         resume_all: whether a publish to one paused partition resumes them all.
         guarantees: the settings that elections depend on.
-        mirror: what it copies. None for an ordinary stream.
+        mirror: the source that it copies; None for an ordinary stream.
         promoted_at: if it was a mirror, the next offsets of its partitions at the promotion.
         promoted_state_ns: the time of the consumer state that it had then. 0 if none was copied.
         after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
-        more_subjects: what it records besides `subject`, with the same rule for partitions.
+        more_subjects: further recorded subjects, which get the same partition suffixes.
     """
 
     name: str
@@ -274,7 +272,8 @@ class Stream:
 
     @property
     def zero_subjects(self) -> tuple[str, ...]:
-        """What partition 0 records besides `subjects`, because NATS's `partition()` mapping counts from 0."""
+        """The `<subject>.0` subjects of partition 0, for NATS's `partition()` mapping, which counts from
+        0."""
         if not self.settings.nats_zero_suffix or len(self.partitions) == 1:
             return ()
         subjects = self.subjects
@@ -282,7 +281,7 @@ class Stream:
 
 
 def is_unfinished(stream: Stream) -> bool:
-    """Whether a restore has created this stream, and has not ended."""
+    """Whether a restore has created this stream and has not finished yet."""
     since_creation = Times(stream.creation_ns, stream.creation_ns)
     return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
 
@@ -294,10 +293,10 @@ def subjects_of_request(request: api_pb2.CreateStreamRequest) -> tuple[str, ...]
 
 
 def settings_of_request(request: api_pb2.CreateStreamRequest) -> StreamSettings:
-    """Return the settings in a client's request. A wrapper that is present counts, even with the value 0 or
-    false.
+    """Return the settings in a client's request.
 
-    Texts have no wrapper; an empty one means no setting.
+    A wrapper message that is present counts, even with the value 0 or false. Strings have no wrapper, so an
+    empty one means that the setting is absent.
     """
     found: dict[str, Any] = {}
     for name, setting in FIELDS.items():
@@ -311,7 +310,7 @@ def settings_of_request(request: api_pb2.CreateStreamRequest) -> StreamSettings:
 
 
 def request_of_settings(settings: StreamSettings) -> api_pb2.CreateStreamRequest:
-    """A request that asks for these settings: the reverse of `settings_of_request`."""
+    """Build a request with these settings. This is the inverse of `settings_of_request`."""
     request = api_pb2.CreateStreamRequest()
     for name, value in settings.given().items():
         field = FIELDS[name].request_field
@@ -328,7 +327,6 @@ def encode_settings(settings: StreamSettings) -> internal_pb2.StreamSettings:
 
 
 def decode_settings(message: internal_pb2.StreamSettings) -> StreamSettings:
-    """Decode settings from `encode_settings`."""
     return StreamSettings(**{name: getattr(message, name) for name in FIELDS if message.HasField(name)})
 
 
@@ -381,6 +379,5 @@ def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:
 
 
 def decode_guarantees(message: internal_pb2.Guarantees) -> Guarantees:
-    """Decode guarantees from `encode_guarantees`."""
     found = Guarantees(message.min_isr or 1, message.unclean_election, message.synced)
     return NO_MORE if found == NO_MORE else found

@@ -1,11 +1,10 @@
-"""Plans moves of replicas: those that an operator requests, and those of the controller for brokers that are
-being removed and for an even distribution.
+"""Plans replica moves, whether requested by an operator or needed to remove or rebalance brokers.
 
 Pure functions of the state. A request is accepted or refused as a whole, with the first error in it. New
 replicas get all messages before old ones are removed (`replicas.py`), so a move cannot lose any. A request is
 also refused if the controller would undo it, or if it could not end while a broker is down.
 
-The internal streams follow the size of the cluster by themselves. They get more replicas when brokers join,
+The internal streams follow the size of the cluster automatically. They get more replicas when brokers join,
 up to a maximum, and fewer when a broker is removed and no other can replace it.
 
 `next_moves` carries out the request of an operator, a few replicas at a time. It keeps no state: the
@@ -57,12 +56,11 @@ class Move:
 def placed_by_hand(
     state: ClusterState, moves: Iterable[Move], own: Mapping[str, int] = _NO_INTERNAL_STREAMS
 ) -> list[tuple[Move, Reassignment]]:
-    """Return the moves that change something, each with the reassignment that starts it. `own` is as in
-    `next_moves`.
+    """Validate an operator's moves. Return those that change something, each with its reassignment.
 
-    Raises MetadataError: NOT_FOUND for an unknown stream, partition or broker, INVALID_ARGUMENT for
-        impossible replicas, FAILED_PRECONDITION if a broker takes no replicas, or the move would not last or
-        not end.
+    `own` is the desired replica count of each internal stream. Raises MetadataError: NOT_FOUND for an unknown
+    stream, partition or broker, INVALID_ARGUMENT for an impossible replica list, and FAILED_PRECONDITION if a
+    broker accepts no replicas, or the move would be undone or could not complete.
     """
     found: dict[tuple[str, int], tuple[Move, Reassignment]] = {}
     for move in moves:
@@ -75,19 +73,17 @@ def placed_by_hand(
         if len(move.replicas) < len(partition.target):
             _check_internal(state, stream, len(move.replicas), own)
         _check_can_end(state, stream, partition, move.replicas)
-        found[stream.name, partition.id] = _begun(stream, partition, move.replicas)
+        found[stream.name, partition.id] = _move_and_reassignment(stream, partition, move.replicas)
     return [each for each in found.values() if each[0].replicas != each[0].before]
 
 
 def resized(
     state: ClusterState, name: str, factor: int, own: Mapping[str, int] = _NO_INTERNAL_STREAMS
 ) -> list[tuple[Move, Reassignment]]:
-    """Return the moves that give each partition of a stream the given number of replicas. New replicas go to
-    the least loaded brokers. The least needed ones are removed, but neither the leader nor the last complete
-    replica. `own` is as in `next_moves`.
+    """Return the moves that give each partition of a stream `factor` replicas.
 
-    Raises MetadataError: NOT_FOUND; INVALID_ARGUMENT if there are too few brokers, or too few replicas for a
-        commit; FAILED_PRECONDITION if the change would not last or not end.
+    New replicas go to the least loaded brokers. The least needed replicas are removed, but never the leader
+    or the last complete replica. The errors and `own` are those of `placed_by_hand`.
     """
     stream = state.stream(name)
     if factor < 1:
@@ -106,15 +102,14 @@ def resized(
                 f"{_more_brokers(state)}"
             )
         _check_can_end(state, stream, partition, replicas)
-        found.append(_begun(stream, partition, replicas))
+        found.append(_move_and_reassignment(stream, partition, replicas))
     return [each for each in found if each[0].replicas != each[0].before]
 
 
 def abandoned(
     state: ClusterState, broker: str, partitions: Iterable[tuple[Stream, Partition]]
 ) -> tuple[Reassignment, ...]:
-    """Return the reassignments that give each partition without a running replica an empty one, in place of
-    that of a broker."""
+    """Return reassignments that replace a broker's replica by an empty one, where no replica is running."""
     layout = Layout(state.streams.values(), state.brokers.values())
     return tuple(
         Reassignment(
@@ -135,7 +130,7 @@ def check_not_balancing(state: ClusterState) -> None:
 
 
 def is_anything_wanted(state: ClusterState, own: Mapping[str, int]) -> bool:
-    """Whether `next_moves` may return an operation. This check is much cheaper. `own` is as there."""
+    """Whether `next_moves` could return an operation. This check is much cheaper than calling it."""
     places = sum(broker.serves for broker in state.brokers.values())
     return (
         state.balancing
@@ -152,14 +147,13 @@ def is_anything_wanted(state: ClusterState, own: Mapping[str, int]) -> bool:
 def next_moves(
     streams: Sequence[Stream], brokers: Sequence[Broker], *, balancing: bool, own: Mapping[str, int]
 ) -> Operation | None:
-    """Return the next operation, or None if there is none, or none before current moves have ended.
+    """Return the next operation, or None if there is nothing to do until the current moves complete.
 
     First, brokers that are being removed and have no replicas are unregistered, one after the other. Then the
     internal streams get missing replicas, and replicas leave the other brokers that are being removed.
     Finally, if an operator wants it, replicas are spread evenly.
 
-    Arguments: all streams; all registered brokers; whether to spread replicas; and the wanted number of
-        replicas of each internal stream, by name.
+    `own` is the desired replica count of each internal stream, by name.
     """
     going = [broker for broker in brokers if broker.removing and broker.state is not BrokerState.REMOVED]
     partitions = {
@@ -170,15 +164,17 @@ def next_moves(
         if broker.id not in held:
             return UnregisterBroker(broker.id, broker.epoch)
     layout = Layout(streams, brokers)
-    followed = _followed(layout, [each for each in streams if each.name in own], going, own)
-    changes = _affordable(partitions, chain(followed, layout.steps() if balancing else layout.evacuation()))
+    followed = _resize_internal_streams(layout, [each for each in streams if each.name in own], going, own)
+    changes = _within_move_limit(
+        partitions, chain(followed, layout.steps() if balancing else layout.evacuation())
+    )
     if changes:
         return ReassignPartitions(changes)
     moving = any(partition.moving for partition in partitions.values())
     return Balance(end=True) if balancing and not going and not moving else None
 
 
-def _followed(
+def _resize_internal_streams(
     layout: Layout, streams: Iterable[Stream], going: Iterable[Broker], own: Mapping[str, int]
 ) -> Iterator[Step]:
     """Give the internal streams as many replicas as are wanted and possible."""
@@ -195,11 +191,13 @@ def _followed(
                 yield {where: layout.resized(where, count, [each for each in target if each in leaving])}
 
 
-def _affordable(
+def _within_move_limit(
     partitions: Mapping[PartitionKey, Partition], steps: Iterable[Step]
 ) -> tuple[Reassignment, ...]:
-    """Return the first steps, as long as no broker gets too many replicas at a time. Later steps depend on
-    earlier ones, so the first step that exceeds the limit ends the list."""
+    """Return the first steps that stay within the limit of concurrent new replicas per broker.
+
+    Later steps depend on earlier ones, so the list ends at the first step that exceeds the limit.
+    """
     # A move without a leader copies nothing, and must not hold up the others.
     coming = Counter(broker for each in partitions.values() if each.leader for broker in each.adding)
     wanted: dict[PartitionKey, tuple[str, ...]] = {}
@@ -247,13 +245,13 @@ def _unavailable(broker: Broker) -> str:
 
 
 def _more_brokers(state: ClusterState) -> str:
-    """Return how more brokers can take replicas."""
+    """Return advice on how to make more brokers available for replicas."""
     members = (each for each in state.brokers.values() if each.state is not BrokerState.REMOVED)
     return "; ".join([*(_unavailable(each) for each in members if not each.serves), "add a server"])
 
 
 def _check_internal(state: ClusterState, stream: Stream, replicas: int, own: Mapping[str, int]) -> None:
-    """Refuse fewer replicas for an internal stream than the controller would give it again."""
+    """Refuse to shrink an internal stream below the replica count that the controller would restore."""
     staying = sum(
         each.state is not BrokerState.REMOVED and not each.removing for each in state.brokers.values()
     )
@@ -288,9 +286,9 @@ def _failed(text: str) -> MetadataError:
 
 
 def _check_commits(stream: Stream, replicas: int, what: str) -> None:
-    """Check that there are as many replicas as somebody has required to be in sync. Raises MetadataError.
+    """Refuse fewer replicas than the stream's own minIsr setting requires.
 
-    The default of the servers is no such requirement: a partition with fewer replicas needs all of them.
+    The server's default minimum ISR does not count: a partition with fewer replicas needs all of them.
     """
     required = stream.settings.min_isr or 1
     if replicas < required:
@@ -300,7 +298,9 @@ def _check_commits(stream: Stream, replicas: int, what: str) -> None:
         )
 
 
-def _begun(stream: Stream, partition: Partition, replicas: tuple[str, ...]) -> tuple[Move, Reassignment]:
+def _move_and_reassignment(
+    stream: Stream, partition: Partition, replicas: tuple[str, ...]
+) -> tuple[Move, Reassignment]:
     return (
         Move(stream.name, partition.id, replicas, partition.target),
         Reassignment(stream.stream_id, partition.id, partition.epoch, replicas),

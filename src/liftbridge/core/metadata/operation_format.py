@@ -15,11 +15,11 @@ LAYOUT_VERSION = 1
 
 
 class OperationError(ValueError):
-    """Bytes that are not an operation, or one that this version does not know."""
+    """The bytes are not a valid metadata operation, or one that this version does not know."""
 
 
 def envelope(kind: internal_pb2.OperationKind, body: Message) -> bytes:
-    """Encode the operation of a kind."""
+    """Encode an operation's body together with its kind and the layout version."""
     return internal_pb2.Operation(
         version=LAYOUT_VERSION, kind=kind, body=body.SerializeToString(deterministic=True)
     ).SerializeToString(deterministic=True)
@@ -38,8 +38,7 @@ def decode_uuid(data: bytes, what: str) -> uuid.UUID:
 
 
 def decode_message(kind: type[M], data: bytes, what: str) -> M:
-    """Decode a protobuf message that another server has sent or stored. Raises OperationError, which names
-    `what`."""
+    """Decode a protobuf message from another server or from disk. Raises OperationError, naming `what`."""
     message = kind()
     try:
         message.ParseFromString(data)

@@ -73,7 +73,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class CreateStream:
-    """Create a stream. ALREADY_EXISTS if the name is taken.
+    """The operation that creates a stream. Fails with ALREADY_EXISTS if the name is taken.
 
     The index of the operation becomes the leader epoch and the partition epoch of every partition. The ISR
     has all replicas except those that are known to be fenced. Both follow from the operation, so it does not
@@ -94,7 +94,6 @@ class CreateStream:
     mirror: Mirror | None = None
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.CreateStream(
             name=self.name,
             subject=self.subject,
@@ -112,13 +111,10 @@ class CreateStream:
 
 @dataclass(frozen=True, slots=True)
 class AddPartitions:
-    """Add partitions to a stream. NOT_FOUND as in `DeleteStream`, FAILED_PRECONDITION if its number of
-    partitions has changed since this was proposed.
+    """The operation that adds partitions to a stream, with ids from `first` on.
 
-    Attributes:
-        name, stream_id: as in `DeleteStream`.
-        first: id of the first new partition.
-        partitions: the placement of each, as in `CreateStream`.
+    Fails with NOT_FOUND like `DeleteStream`, and with FAILED_PRECONDITION if the number of partitions has
+    changed since the operation was proposed.
     """
 
     name: str
@@ -127,7 +123,6 @@ class AddPartitions:
     partitions: tuple[Placement, ...]
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.AddPartitions(
             name=self.name,
             stream_id=self.stream_id.bytes,
@@ -139,14 +134,13 @@ class AddPartitions:
 
 @dataclass(frozen=True, slots=True)
 class DeleteStream:
-    """Delete a stream. NOT_FOUND if there is no stream with this name and UUID.
+    """The operation that deletes a stream. Fails with NOT_FOUND unless both name and UUID match.
 
     Attributes:
-        name: its name.
-        stream_id: its UUID, so that a late request does not delete a recreated stream of the same name.
-        request: 64 random bits. After a retry, they tell the caller's own deletion from another one.
-        noted: whether to keep the index of the deletion with the name. It tells positions in the deleted
-            stream from positions in a later one.
+        stream_id: keeps a delayed request from deleting a later stream of the same name.
+        request: 64 random bits, by which a caller that retries recognizes its own deletion.
+        noted: whether to remember the index of the deletion under the name, which distinguishes cursors in
+            the deleted stream from cursors in a later one.
     """
 
     name: str
@@ -155,7 +149,6 @@ class DeleteStream:
     noted: bool = False
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.DeleteStream(
             name=self.name, stream_id=self.stream_id.bytes, request=self.request, noted=self.noted
         )
@@ -164,11 +157,9 @@ class DeleteStream:
 
 @dataclass(frozen=True, slots=True)
 class PauseStream:
-    """Release the resources of partitions until they are resumed. NOT_FOUND as in `DeleteStream`, or for a
-    partition.
+    """The operation that pauses partitions. Fails with NOT_FOUND for an unknown stream or partition.
 
     Attributes:
-        name, stream_id: as in `DeleteStream`.
         partitions: their ids; empty for all.
         resume_all: whether a publish to one paused partition resumes them all.
         time_ns: time of the request, ns since the epoch.
@@ -181,7 +172,6 @@ class PauseStream:
     time_ns: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.PauseStream(
             name=self.name,
             stream_id=self.stream_id.bytes,
@@ -194,7 +184,7 @@ class PauseStream:
 
 @dataclass(frozen=True, slots=True)
 class ResumeStream:
-    """Resume paused partitions. Attributes and errors are those of `PauseStream`."""
+    """The operation that resumes paused partitions. Attributes and errors are those of `PauseStream`."""
 
     name: str
     stream_id: uuid.UUID
@@ -202,7 +192,6 @@ class ResumeStream:
     time_ns: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.ResumeStream(
             name=self.name,
             stream_id=self.stream_id.bytes,
@@ -214,7 +203,7 @@ class ResumeStream:
 
 @dataclass(frozen=True, slots=True)
 class SetStreamReadonly:
-    """Refuse new messages, or accept them again. Attributes and errors are those of `PauseStream`."""
+    """The operation that makes partitions read-only or writable. It fails like `PauseStream`."""
 
     name: str
     stream_id: uuid.UUID
@@ -223,7 +212,6 @@ class SetStreamReadonly:
     time_ns: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.SetStreamReadonly(
             name=self.name,
             stream_id=self.stream_id.bytes,
@@ -236,16 +224,15 @@ class SetStreamReadonly:
 
 @dataclass(frozen=True, slots=True)
 class JoinGroup:
-    """A consumer joins a group. The first member creates the group.
+    """The operation by which a consumer joins a group. The first member creates the group.
 
     FAILED_PRECONDITION if it is already a member or a stream does not exist, RESOURCE_EXHAUSTED at a limit.
 
     Attributes:
-        group_id, consumer_id: the group and the consumer.
         streams: names of the streams that it wants to consume, in ascending order, each once.
         coordinator: id of the broker that coordinates the group, if this operation creates the group.
-        instance: tells one run of a consumer from the next. Empty if the client has sent none.
-        replaced: index of the operation by which the member joined that loses its place to this one, or 0.
+        instance: identifies this run of the consumer. Empty if the client has sent none.
+        replaced: the `joined` index of the member that this consumer replaces, or 0.
     """
 
     group_id: str
@@ -256,7 +243,6 @@ class JoinGroup:
     replaced: int = 0
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.JoinGroup(
             group_id=self.group_id,
             consumer_id=self.consumer_id,
@@ -270,11 +256,11 @@ class JoinGroup:
 
 @dataclass(frozen=True, slots=True)
 class LeaveGroup:
-    """A consumer leaves its group. NOT_FOUND if there is no such group, FAILED_PRECONDITION if it is not a
-    member.
+    """The operation by which a consumer leaves its group.
+
+    Fails with NOT_FOUND for an unknown group, and with FAILED_PRECONDITION if the consumer is not a member.
 
     Attributes:
-        group_id, consumer_id: the group and the consumer.
         joined: index of the operation by which it joined, so that a late removal does not end a later
             membership under the same id.
         expired: whether it was removed because it sent no requests for too long.
@@ -286,7 +272,6 @@ class LeaveGroup:
     expired: bool = False
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.LeaveGroup(
             group_id=self.group_id, consumer_id=self.consumer_id, joined=self.joined, expired=self.expired
         )
@@ -295,13 +280,10 @@ class LeaveGroup:
 
 @dataclass(frozen=True, slots=True)
 class ChangeGroupCoordinator:
-    """Change the coordinator of a group. NOT_FOUND if there is no such group, FAILED_PRECONDITION if it has
-    changed since this was proposed.
+    """The operation that moves a consumer group to another coordinator.
 
-    Attributes:
-        group_id: the group.
-        coordinator: id of the new broker.
-        epoch: the group epoch on which the proposal is based.
+    Fails with NOT_FOUND for an unknown group, and with FAILED_PRECONDITION if the group's epoch is no longer
+    `epoch`.
     """
 
     group_id: str
@@ -309,7 +291,6 @@ class ChangeGroupCoordinator:
     epoch: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         body = internal_pb2.ChangeGroupCoordinator(
             group_id=self.group_id, coordinator=self.coordinator, epoch=self.epoch
         )
@@ -318,12 +299,11 @@ class ChangeGroupCoordinator:
 
 @dataclass(frozen=True, slots=True)
 class FinishUpgrade:
-    """Put a feature level into effect. FAILED_PRECONDITION if a registered broker does not support it."""
+    """The operation that puts a feature level into effect, provided that every broker supports it."""
 
     level: int
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         return envelope(internal_pb2.FINISH_UPGRADE, internal_pb2.FinishUpgrade(level=self.level))
 
 

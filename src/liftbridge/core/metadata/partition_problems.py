@@ -1,7 +1,7 @@
 """Finds the partitions with problems, and those that are being moved, for operators.
 
 Paused partitions count like others if they are replicated (`replicates_paused` in `features.py`). Otherwise
-they count only if nobody could lead them.
+they count only if they have no leader.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""The effect of pausing, resuming and readonly on a stream: from one immutable value to the next.
+"""Applies the operations that pause and resume partitions, or make them read-only.
 
 Each of these operations names partitions, or none for all, and contains the time. A partition that already
 has the wanted state keeps its times, because they are those of changes, not of requests.
 
 Invariants:
-- The first time of a change stays, and the latest one moves. Both survive snapshots, and a pause keeps those
-  of readonly.
+- The time of the first change never changes, and the latest one advances. Both survive snapshots. A pause
+  does not affect the read-only times.
 - `resume_all` has the value of the last pause, and is false after any resume.
 - A partition whose replicas are being moved continues to run. A pause takes effect afterwards.
 - If a broker of a replica has restarted during the pause, a resume removes the leader. The controller then
@@ -27,8 +27,7 @@ PartitionsOperation = PauseStream | ResumeStream | SetStreamReadonly
 
 
 def chosen_partitions(stream: Stream, wanted: Sequence[int]) -> tuple[int, ...]:
-    """Return the partition ids that a request or operation names, each once, in ascending order; all if it
-    names none.
+    """Return the requested partition ids, sorted and without duplicates, or all if none is requested.
 
     Raises MetadataError NOT_FOUND if the stream lacks one of them.
     """
@@ -42,7 +41,7 @@ def chosen_partitions(stream: Stream, wanted: Sequence[int]) -> tuple[int, ...]:
 
 
 def named_partition(stream: Stream, partition_id: int | None) -> Partition:
-    """Return the partition that a request with an offset means. None is for a stream with only one.
+    """Return the partition that a request names. None is allowed if the stream has only one.
 
     Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND.
     """
@@ -56,7 +55,6 @@ def named_partition(stream: Stream, partition_id: int | None) -> Partition:
 
 
 def no_such_partition(stream: Stream, partition_id: int) -> MetadataError:
-    """Return the error for a partition that a stream does not have."""
     return MetadataError(
         MetadataCode.NOT_FOUND,
         f"No such partition: {partition_id} of stream {stream.name!r}, which has {len(stream.partitions)}",

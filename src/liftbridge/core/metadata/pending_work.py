@@ -15,18 +15,18 @@ from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.core.metadata.state import DELETED_IDS_KEPT, ClusterState
 
-Found: TypeAlias = dict[PartitionKey, tuple[Stream, Partition]]
+PartitionsByKey: TypeAlias = dict[PartitionKey, tuple[Stream, Partition]]
 
 _NOTHING = -1  # before the index of every operation
 
 
 class PendingWork:
-    """The work for one cluster state. It is empty until the first `update`.
+    """The partitions that may need a controller action, maintained incrementally by `update`.
 
     Attributes:
         leaderless: the partitions without a leader.
-        unwanted: the partitions whose leader should change: it drains, has a mark, or loses its replica to
-            one that is in sync.
+        unwanted: the partitions whose leader should change, because it is draining or marked, or because a
+            reassignment is ready to remove its replica.
         displaced: the partitions whose leader is not the preferred one, which is the first replica.
     """
 
@@ -35,9 +35,9 @@ class PendingWork:
         self._index = _NOTHING
         self._giving_up: frozenset[str] = frozenset()
         self._noted: dict[uuid.UUID, list[PartitionKey]] = {}
-        self.leaderless: Found = {}
-        self.unwanted: Found = {}
-        self.displaced: Found = {}
+        self.leaderless: PartitionsByKey = {}
+        self.unwanted: PartitionsByKey = {}
+        self.displaced: PartitionsByKey = {}
 
     def update(self) -> bool:
         """Examine the changes of the state. Returns whether there were any."""

@@ -16,7 +16,6 @@ class BrokerLoad:
     """The load of a broker. Paused partitions do not count.
 
     Attributes:
-        broker: its id.
         partitions: number of partitions with a replica on it.
         leaders: number of partitions that it leads.
     """
@@ -28,23 +27,14 @@ class BrokerLoad:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The brokers of one partition: the ids of its replicas, and its first leader. The first replica is the
-    preferred leader, which later leads again."""
+    """The replicas and the first leader of a new partition. The first replica is the preferred leader."""
 
     replicas: tuple[str, ...]
     leader: str
 
 
 def place(partitions: int, replication_factor: int, brokers: Sequence[BrokerLoad]) -> tuple[Placement, ...]:
-    """Place the partitions of a new stream.
-
-    Arguments:
-        partitions: number of partitions, at least 1.
-        replication_factor: number of replicas of each, from 1 to the number of brokers.
-        brokers: the load of every broker that may get a replica.
-
-    Returns the placement of each partition, by partition id.
-    """
+    """Return the placement of each partition of a new stream, on the given brokers."""
     assert partitions >= 1, partitions
     assert 1 <= replication_factor <= len(brokers), (replication_factor, len(brokers))
     hosted = {load.broker: load.partitions for load in brokers}

@@ -16,7 +16,7 @@ _MAX_DIGITS = len(str(MAX_PARTITIONS))
 
 
 class RecordedSubjects:
-    """The subjects of the given streams. Later changes of the streams have no effect."""
+    """A snapshot of the NATS subjects that a set of streams records."""
 
     def __init__(self, streams: Iterable[Stream]) -> None:
         self._partitions: dict[str, int] = {}
@@ -31,7 +31,8 @@ class RecordedSubjects:
 
     def __contains__(self, subject: str) -> bool:
         """Whether a stream records all messages on a subject, which may have wildcards."""
-        base, number = _split(subject)
+        base, _, last = subject.rpartition(".")
+        number = partition_of_token(last)
         if subject in self._partitions or number < self._partitions.get(base, 0):
             return True
         tokens = subject.split(".")
@@ -42,20 +43,12 @@ class RecordedSubjects:
 
 
 def partition_counts(stream: Stream) -> dict[str, int]:
-    """Return the subjects of partition 0, each with the number of partitions that record it or its
-    suffixes."""
+    """Map each subject of partition 0 to the number of partitions that record it with their suffix."""
     return dict.fromkeys(stream.subjects, len(stream.partitions)) | dict.fromkeys(stream.zero_subjects, 1)
 
 
-def _split(subject: str) -> tuple[str, int]:
-    """Split the subject of a partition above 0 into the subject of its stream and its number. For any other
-    subject, the number is larger than that of every partition."""
-    base, _, last = subject.rpartition(".")
-    return base, partition_of_token(last)
-
-
 def partition_of_token(token: str) -> int:
-    """Return the partition above 0 whose subject ends with a token, or a number above all partitions."""
+    """Parse a subject token as a partition suffix (1 or more). Return MAX_PARTITIONS if it is not one."""
     if token.isascii() and token.isdecimal() and token[0] != "0" and len(token) <= _MAX_DIGITS:
         return int(token)
     return MAX_PARTITIONS

@@ -1,14 +1,15 @@
 """Checks whether a broker can be removed for good, and explains what prevents or delays its removal.
 
-Each of its replicas needs a new place. A broker can have only one replica of a partition. So for each
-partition, enough brokers must accept replicas and not have one yet. The internal streams manage with fewer
-replicas, because nobody has requested their number. A new replica copies from the leader, so the partition
-also needs one.
+Each of its replicas must move to another broker, and a broker can have only one replica of a partition. Each
+partition therefore needs enough brokers that accept replicas. Internal streams may shrink instead, because no
+user has chosen their replica count. A new replica copies from the leader, so the partition also needs a
+leader.
 
 Pure functions of the state.
 
-Invariant: `check_removal` runs when the operation is applied, so all releases in a cluster must decide alike.
-A change of its conditions needs a feature level. `hindrance` only informs, and may know more.
+Invariant: `check_removal` runs when the operation is applied, so all releases in a cluster must reach the
+same decision, and changing its conditions needs a feature level. `hindrance` is only informational, and may
+report more.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 # From this level on, internal streams may shrink below the minimum ISR. They then need all their replicas.
 SHRINKING_LEVEL = 5
-# The maximum number of streams in a message, and of partitions of each.
-NAMED = 20
+# The maximum number of streams, and of partitions per stream, that an error message lists.
+MAX_LISTED_NAMES = 20
 
 _Replica = tuple[Stream, Partition]
 
@@ -46,7 +47,7 @@ def refusal(broker: str, reason: str) -> MetadataError:
 
 
 def hindrance(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
-    """Return why the removal of a broker cannot end, whether it is marked or not; "" if it can."""
+    """Return why the removal of a broker could not complete, or "" if nothing prevents it."""
     streams = list(streams)
     reasons = (lack_of_brokers(broker, streams, brokers), _lack_of_leaders(broker, streams, brokers))
     return ". Also, ".join(filter(None, reasons)) or _lack_of_followers(broker, streams, brokers)
@@ -95,7 +96,7 @@ def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: Broke
 def _with_places(
     broker: str, streams: Iterable[Stream], brokers: Brokers
 ) -> Iterator[tuple[Stream, Partition, int]]:
-    """Yield the partitions of a broker, each with the number of replicas that it can have without it."""
+    """Yield a broker's partitions, each with the number of replicas possible without that broker."""
     places = {each.id for each in brokers.by_id.values() if each.serves}
     going = {each.id for each in brokers.by_id.values() if each.removing} | {broker}
     for stream, partition in _held(broker, streams):
@@ -103,8 +104,10 @@ def _with_places(
 
 
 def stranded(broker: str, streams: Iterable[Stream], brokers: Brokers) -> list[_Replica]:
-    """Return the partitions of a broker that can get a leader without it only by losing messages. Those that
-    wait for other brokers alone are not among them."""
+    """Return the partitions that cannot elect a leader without this broker, except by losing messages.
+
+    Partitions that are only waiting for other brokers are excluded.
+    """
     return [
         (stream, partition)
         for stream, partition in _held(broker, streams)
@@ -116,7 +119,7 @@ def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: Brokers) -
     if found := stranded(broker, streams, brokers):
         awaited = sorted({each for _, partition in found for each in _awaited(partition, brokers)})
         start = f"start {' or '.join(awaited)}, or " if awaited else ""
-        rest = " (`liftbridge cluster status` lists them)" if len(found) > NAMED else ""
+        rest = " (`liftbridge cluster status` lists them)" if len(found) > MAX_LISTED_NAMES else ""
         return (
             f"no running server has a complete replica of {_partitions(found)}{rest}; {start}give up the "
             f"messages that the running servers lack with `liftbridge cluster remove {broker} --accept-loss`"
@@ -180,5 +183,5 @@ def _partitions(found: Iterable[_Replica]) -> str:
 
 
 def _named(names: Sequence[str]) -> str:
-    more = len(names) - NAMED
-    return ", ".join(names[:NAMED]) + (f" and {more} more" if more > 0 else "")
+    more = len(names) - MAX_LISTED_NAMES
+    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {more} more" if more > 0 else "")

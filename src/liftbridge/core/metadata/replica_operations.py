@@ -1,4 +1,4 @@
-"""Operations on the replicas of partitions: the ISR, leaders, and places.
+"""Operations on the replicas of partitions: ISR changes, leader changes and reassignments.
 
 Each change names the partition epoch on which it was decided. If the epoch differs when it is applied, the
 change is refused. The refusal is a value in the outcome and not an error, because one operation changes many
@@ -19,13 +19,13 @@ from liftbridge.proto import internal_pb2
 
 
 class Mode(Enum):
-    """The permitted losses of an election."""
+    """The kind of a partition leader election, which determines what it may lose."""
 
-    CLEAN = 0  # none: the leader has every committed message
-    UNCLEAN = 1  # committed messages, because the stream allows it
-    FORCED = 2  # committed messages, because an operator wants it
-    RECOVERED = 3  # what the last known replicas have lost; the leader is the most complete of them
-    COMPARED = 4  # none: its log is at least as complete as those of the eligible replicas
+    CLEAN = 0  # no loss: the leader has every committed message
+    UNCLEAN = 1  # may lose committed messages, which the stream allows
+    FORCED = 2  # may lose committed messages, which an operator has accepted
+    RECOVERED = 3  # may lose what all last known replicas have lost; the most complete of them leads
+    COMPARED = 4  # no loss: the leader's log is at least as complete as those of the eligible replicas
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,7 @@ class IsrChange:
     """A change of the ISR that the leader of a partition proposes.
 
     Attributes:
-        stream_id, partition: the partition.
         epoch: the partition epoch on which the proposal is based.
-        leader, leader_epoch: the proposing leader and its epoch.
         isr: the new members with their broker epochs, including the leader.
         lost: replicas that have lost committed messages, none of them in `isr`.
     """
@@ -51,12 +49,11 @@ class IsrChange:
 
 @dataclass(frozen=True, slots=True)
 class AlterIsr:
-    """Change the ISR of partitions."""
+    """The operation that changes the ISR of partitions."""
 
     changes: tuple[IsrChange, ...]
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         changes = [
             internal_pb2.IsrChange(
                 stream_id=change.stream_id.bytes,
@@ -87,12 +84,11 @@ class LeaderChange:
 
 @dataclass(frozen=True, slots=True)
 class ChangeLeaders:
-    """Change the leaders of partitions, after a failure, for a transfer, or back to the preferred leaders."""
+    """The operation that changes partition leaders, for a failover, a transfer or a rebalance."""
 
     changes: tuple[LeaderChange, ...]
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         changes = [
             internal_pb2.LeaderChange(
                 stream_id=change.stream_id.bytes,
@@ -123,12 +119,11 @@ class Reassignment:
 
 @dataclass(frozen=True, slots=True)
 class ReassignPartitions:
-    """Begin to move replicas of partitions."""
+    """The operation that starts moving the replicas of partitions to other brokers."""
 
     changes: tuple[Reassignment, ...]
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         changes = [
             internal_pb2.Reassignment(
                 stream_id=change.stream_id.bytes,
@@ -143,13 +138,11 @@ class ReassignPartitions:
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """Start to spread replicas evenly, or `end` it. Repeating it has no effect. The controller proposes the
-    moves (`moves.py`)."""
+    """The idempotent operation that starts a rebalance, or with `end` stops it. `moves.py` plans it."""
 
     end: bool = False
 
     def encode(self) -> bytes:
-        """Return the encoded operation."""
         return envelope(internal_pb2.BALANCE, internal_pb2.Balance(end=self.end))
 
 

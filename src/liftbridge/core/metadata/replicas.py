@@ -73,7 +73,7 @@ class Refusal(Enum):
     LEADER_NOT_IN_SYNC = "the leader must be an in-sync replica"
     NOT_ELIGIBLE = "the broker may lack committed messages"
     NOT_ALLOWED = "an unclean election is not allowed, or not needed"
-    INVALID = "replicas must be brokers of the cluster, each once, and one at least"
+    INVALID = "the replicas must be one or more distinct brokers of the cluster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,6 @@ class Result:
     """The outcome of a change of one partition.
 
     Attributes:
-        stream_id, partition_id: the partition.
         partition: its state after the operation; None if it does not exist.
         refusal: why it did not change; None if it did.
     """
@@ -107,14 +106,14 @@ class Changed:
 
 
 class Changes:
-    """The partitions that one operation changes, as a layer above the unchanged streams.
+    """Computes the partitions that one operation changes, as an overlay on the unchanged streams.
 
     Arguments:
         index: the index of the operation.
         streams: all streams by UUID.
         brokers: the registry, after the operation if that concerns a broker.
         led: number of partitions that each broker leads.
-        compares: as in `Electorate`.
+        compares: whether logs are compared before an eligible replica leads.
     """
 
     def __init__(
@@ -174,7 +173,7 @@ class Changes:
         return Changed(tuple(results), broker)
 
     def _is_compared_on_resume(self, partition: Partition) -> bool:
-        """Whether a partition is paused whose logs have to be compared, as a broker has restarted."""
+        """Whether a paused partition must now be flagged for a log comparison on resume."""
         return partition.paused and len(partition.replicas) > 1 and not partition.compares_on_resume
 
     def _touched(self, operation: BrokerOperation) -> Iterator[tuple[Stream, Partition]]:
@@ -199,8 +198,7 @@ class Changes:
         *,
         lost: bool,
     ) -> Partition:
-        """Return a partition after an operation on one of its brokers. `lost`: whether that replica may lack
-        messages."""
+        """Return a partition after an operation on one of its brokers, whose replica may be `lost`."""
         broker, guarantees = operation.broker, stream.guarantees
         if isinstance(operation, UnfenceBroker | AdmitBroker):
             if partition.leader:
@@ -229,7 +227,7 @@ class Changes:
     # -- operations on replicas
 
     def of_replicas(self, operation: ReplicaOperation) -> Changed:
-        """Apply a change, or return the reason why not."""
+        """Apply each change of an operation, or record why it is refused."""
         return Changed(tuple(self._result(change) for change in operation.changes))
 
     def _result(self, change: PartitionChange) -> Result:
@@ -365,8 +363,8 @@ class Changes:
 
     # -- partitions
 
-    def _electorate(self, wish: str) -> Electorate:
-        return Electorate(self._brokers, self._led, wish, self._compares)
+    def _electorate(self, suggested: str) -> Electorate:
+        return Electorate(self._brokers, self._led, suggested, self._compares)
 
     def _find(self, stream_id: uuid.UUID, partition_id: int) -> tuple[Stream, Partition] | None:
         stream = self._streams.get(stream_id)
@@ -386,13 +384,9 @@ class Changes:
 def preferred_leaders(
     displaced: Iterable[tuple[Stream, Partition]], brokers: Brokers
 ) -> Iterator[LeaderChange]:
-    """Return the changes that make the preferred replicas leaders, where they are in sync and active.
+    """Yield the changes that restore the preferred leaders of partitions, where they are in sync.
 
     The caller limits their number and rate.
-
-    Arguments:
-        displaced: partitions that have another leader (`pending_work.py`).
-        brokers: the registry.
     """
     return (
         LeaderChange(stream.stream_id, partition.id, partition.epoch, preferred)

@@ -1,20 +1,18 @@
-"""Tells an older copy of a data directory from the original.
+"""Detects that a data directory has been replaced by an older copy of itself.
 
-A data directory has a revision, a number that rises at each start and from time to time while something is
-stored. The other servers remember the newest one that they have seen. A directory that has never had that
-revision is an older copy: its server has forgotten votes, metadata and messages that it has confirmed.
+A data directory has a revision, a number that increases at each start and periodically while data is written.
+The other servers remember the newest revision that they have seen. A directory that never had that revision
+is an older copy, so its server has forgotten votes, metadata and messages that it had confirmed.
 
 Invariant: no revision is issued twice. The low bits are random, so a copy and the original issue different
-ones.
-
-Tests: tests/broker/datadir/test_revision.py, tests/sim/test_sim_consensus.py.
+revisions.
 """
 
 from __future__ import annotations
 
 RANDOM_BITS = 20
-# The number of revisions that a new directory skips, because not all servers know the latest one.
-_AHEAD = 1 << 20
+# The number of revisions that a repaired directory skips, because not every server knows the latest one.
+_SKIPPED_REVISIONS = 1 << 20
 
 
 class Revision:
@@ -36,9 +34,8 @@ class Revision:
             self.newer = max(self.newer, revision)
 
     def begin_anew(self) -> None:
-        """The data that this directory lacked has been restored. Its revision continues above all that other
-        servers may know."""
-        self.own = self._inherited = max(self.own, self.newer) + (_AHEAD << RANDOM_BITS)
+        """Continue above every revision that other servers may know, once the missing data is restored."""
+        self.own = self._inherited = max(self.own, self.newer) + (_SKIPPED_REVISIONS << RANDOM_BITS)
         self.newer = 0
 
     def following(self, noise: int) -> int:
@@ -46,6 +43,6 @@ class Revision:
         return ((self.own >> RANDOM_BITS) + 1) << RANDOM_BITS | noise
 
     def issue(self, revision: int) -> None:
-        """A new revision is on disk."""
+        """Make a revision the current one, after it has been written to disk."""
         self._issued.add(revision)
         self.own = revision

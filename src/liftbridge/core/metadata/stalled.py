@@ -1,9 +1,9 @@
 """Replaces leaders that have a session but make no progress, when enough followers report them.
 
-With its heartbeat, each broker names the partitions whose leaders send it nothing
-(`core/replication/leader_progress.py`), and their leader epochs. When more than half of the active in-sync
-followers of a partition report its leader, the leader loses its replica's place in the ISR. One of the
-reporting followers leads instead: they are active, and they are not what the old leader is waiting for.
+In its heartbeat, each broker lists the partitions whose leaders send it nothing
+(`core/replication/leader_progress.py`), with their leader epochs. When more than half of the live in-sync
+followers of a partition report its leader, the leader is removed from the ISR. One of the reporting followers
+takes over, because these are evidently responsive.
 
 Invariants:
 - A report counts for the leader epoch that it names, and for the run of the broker that sent it.
@@ -26,7 +26,7 @@ PARTITIONS_AT_ONCE = 256
 
 
 @dataclass(frozen=True, slots=True)
-class _Report:
+class _StallReport:
     """The last report of a broker: leader epochs by partition."""
 
     broker_epoch: int
@@ -35,7 +35,7 @@ class _Report:
 
 
 class StalledLeaders:
-    """Counts reports. Each new controller starts with a new object.
+    """Counts the followers' reports of stalled partition leaders. Each controller has its own instance.
 
     Arguments:
         state: the metadata; read only.
@@ -45,16 +45,15 @@ class StalledLeaders:
     def __init__(self, state: ClusterState, *, session: float) -> None:
         self._state = state
         self._session = session
-        self._reports: dict[str, _Report] = {}
+        self._reports: dict[str, _StallReport] = {}
         self._proposed: dict[PartitionKey, tuple[int, float]] = {}  # leader epoch and time
 
     def reported(
         self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, int], now: float
     ) -> bool:
-        """Handle a heartbeat. `stalled` has the leader epochs of the reported leaders. Returns whether there
-        may be an operation to propose."""
+        """Record the stalled leader epochs in a heartbeat. Return whether an operation may be due."""
         if stalled:
-            self._reports[broker] = _Report(broker_epoch, now, stalled)
+            self._reports[broker] = _StallReport(broker_epoch, now, stalled)
         else:
             self._reports.pop(broker, None)
         return bool(stalled)
@@ -99,14 +98,13 @@ class StalledLeaders:
         return None if stream is None or where[1] >= len(stream.partitions) else stream.partitions[where[1]]
 
     def _is_due(self, where: PartitionKey, partition: Partition, now: float) -> bool:
-        """Whether its leader is alive, and nothing was proposed about it recently."""
+        """Whether a partition's leader is alive, and no replacement was proposed recently."""
         epoch, when = self._proposed.get(where, (0, now))
         waits = epoch == partition.leader_epoch and now - when < self._session
         return self._state.registry.alive(partition.leader) and not waits
 
     def _witnesses(self, where: PartitionKey, partition: Partition) -> list[str]:
-        """Return the brokers that report the leader as stalled, if they are a majority of those that
-        count."""
+        """Return the followers that report the leader as stalled, if they are a majority of the live ISR."""
         followers = [
             broker
             for broker in partition.isr

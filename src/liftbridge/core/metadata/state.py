@@ -86,11 +86,11 @@ from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
 
 SNAPSHOT_VERSION = 1
-# They take 256 KiB in a snapshot. While a broker is absent, far fewer streams are deleted.
+# So many UUIDs take 256 KiB in a snapshot. Far fewer streams are deleted while a broker is down.
 DELETED_IDS_KEPT = 16_384
 
-# The same for names. A name is dropped only after so many other deletions, so a cursor position of a deleted
-# stream is not taken for one of a later stream.
+# The number of deleted stream names that are remembered, so that a cursor in a deleted stream is not mistaken
+# for a cursor in a later stream of the same name.
 DELETIONS_KEPT = 16_384
 
 # The object that an operation has changed.
@@ -98,7 +98,7 @@ Outcome: TypeAlias = Stream | Group | Changed
 
 
 class SnapshotError(ValueError):
-    """Bytes that are not a cluster snapshot, or one that this version does not know."""
+    """The bytes are not a valid metadata snapshot, or one that this version does not know."""
 
 
 class ClusterState:
@@ -148,7 +148,7 @@ class ClusterState:
 
     @property
     def registry(self) -> Brokers:
-        """The registry with the methods that elections need; read only."""
+        """The broker registry, for elections. Callers must not change it."""
         return self._brokers
 
     @property
@@ -181,8 +181,11 @@ class ClusterState:
         return self._feature_level >= level
 
     def permits(self, operation: Operation) -> bool:
-        """Whether an operation can be committed without finishing an upgrade. Whatever proposes an operation
-        that no user has asked for checks this first, and otherwise falls back to an older one."""
+        """Whether an operation can be committed without finishing an upgrade.
+
+        Code that proposes an operation without a user's request checks this first, and otherwise falls back
+        to an older operation.
+        """
         return level_of(operation) <= self.usable_level
 
     @property
@@ -191,17 +194,15 @@ class ClusterState:
         return self._deleted.keys()
 
     def deletion_of(self, name: str) -> int:
-        """Return the index of the operation that deleted the last stream of a name, not counting the current
-        one; 0 if none is known."""
+        """Return the index at which the previous stream of this name was deleted, or 0 if unknown."""
         stream = self._streams.get(name)
         return self._deletions.get(name, 0) if stream is None else stream.after_deletion
 
     def changed_since(self, index: int) -> Collection[uuid.UUID]:
-        """Return UUIDs of the streams that operations after `index` created, changed or deleted, the latest
-        last.
+        """Return the UUIDs of the streams created, changed or deleted after `index`, the latest last.
 
-        Deleted ones are included as long as they are in `deleted_ids`. The time depends only on the number of
-        results.
+        Deleted streams are included while they are in `deleted_ids`. The cost depends only on the result
+        size.
         """
         newest_first = takewhile(lambda each: self._changed[each] > index, reversed(self._changed))
         return list(newest_first)[::-1]
@@ -242,7 +243,7 @@ class ClusterState:
         elif isinstance(operation, AddPartitions):
             self._check_add_partitions(operation)
         elif isinstance(operation, DeleteStream):
-            self._check_delete(operation)
+            self._same_stream(operation)
         elif isinstance(operation, StreamOperation):
             check_change(self._same_stream(operation), operation)
         elif isinstance(operation, MirrorOperation):
@@ -255,15 +256,11 @@ class ClusterState:
             self._check_partitions(operation)
 
     def apply(self, index: int, operation: Operation) -> Outcome:
-        """Apply a committed operation.
+        """Apply a committed operation, whose index must be greater than all earlier ones.
 
-        Arguments:
-            index: its index, greater than that of every earlier operation.
-            operation: the operation.
-
-        Returns the created or changed stream, or the deleted one. An operation on a consumer group returns
-        the group, without members if it has ended. One on replicas or a broker returns what it has changed
-        and refused. Raises MetadataError if a precondition does not hold; then nothing has changed.
+        An operation on a stream returns the created, changed or deleted stream. One on a consumer group
+        returns the group, without members if it has ended. One on replicas or a broker returns the outcome
+        for each partition. Raises MetadataError, and changes nothing, if a precondition does not hold.
         """
         assert index > self._applied_index, (index, self._applied_index)
         self.check(operation)
@@ -430,9 +427,6 @@ class ClusterState:
                     "is fenced or was removed; place it on another broker",
                 )
 
-    def _check_delete(self, operation: DeleteStream) -> None:
-        self._same_stream(operation)
-
     def _check_partitions(self, operation: PartitionsOperation) -> None:
         stream = self._same_stream(operation)
         chosen_partitions(stream, operation.partitions)
@@ -488,7 +482,7 @@ class ClusterState:
         return replace(stream, partitions=stream.partitions + new)
 
     def _hosts(self, broker: str) -> bool:
-        """Whether it has a replica; paused partitions count."""
+        """Whether a broker has a replica of any partition, including paused ones."""
         return any(
             broker in partition.replicas
             for stream in self._streams.values()
@@ -498,7 +492,7 @@ class ClusterState:
     def _add(self, stream: Stream) -> None:
         self._streams[stream.name] = stream
         self._by_id[stream.stream_id] = stream
-        self._deletions.pop(stream.name, None)  # the stream has it
+        self._deletions.pop(stream.name, None)  # the stream's `after_deletion` now holds this index
         self._count(stream, 1)
 
     def _remove(self, stream: Stream) -> None:

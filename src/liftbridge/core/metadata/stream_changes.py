@@ -1,9 +1,9 @@
-"""The effect of editing, purging and erasing on a stream: from one immutable value to the next.
+"""Applies the operations that edit, purge and erase from a stream.
 
 Invariants:
-- `purged` of a partition never falls. What it hides is never shown again.
-- A replica counts as eligible to lead (`elr`) only while nothing can be committed without it. So a lower
-  `min_isr` ends that where it lets the in-sync replicas commit.
+- A partition's `purged` offset never decreases, so purged messages never reappear.
+- A replica is eligible to lead (`elr`) only while nothing can be committed without it. Lowering `min_isr`
+  therefore ends its eligibility if the ISR can then commit.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from liftbridge.protocol.stream_settings import FIELDS
 
 
 def check_change(stream: Stream, operation: StreamOperation) -> None:
-    """Raise the MetadataError with which `changed` would be wrong."""
+    """Raise MetadataError if the operation cannot be applied to this stream."""
     if isinstance(operation, EditStream):
         unknown = [name for name in operation.reset if name not in FIELDS]
         if unknown:
@@ -37,7 +37,7 @@ def check_change(stream: Stream, operation: StreamOperation) -> None:
 
 
 def _check_offsets_hold(stream: Stream, partition: int, leader_epoch: int) -> None:
-    """Check that the committed offsets of a partition mean the same messages as in a leader epoch."""
+    """Check that no unclean election has reused a partition's offsets since `leader_epoch`."""
     if not 0 <= partition < len(stream.partitions):
         raise no_such_partition(stream, partition)
     if stream.partitions[partition].unclean_epoch > leader_epoch:
@@ -49,7 +49,7 @@ def _check_offsets_hold(stream: Stream, partition: int, leader_epoch: int) -> No
 
 
 def changed(index: int, stream: Stream, operation: StreamOperation) -> Stream:
-    """The stream as an operation, which has passed its check, makes it."""
+    """Return the stream after an operation that has passed `check_change`."""
     if isinstance(operation, EraseMessages):
         return with_erased(stream, operation)
     if isinstance(operation, PurgeStream):
@@ -71,8 +71,7 @@ def changed(index: int, stream: Stream, operation: StreamOperation) -> Stream:
 
 
 def _with_own_settings(mirror: Mirror | None, operation: EditStream) -> Mirror | None:
-    """A setting that is edited in a mirror stops following its source, and one that is reset follows
-    again."""
+    """Update a mirror's overrides: an edited setting stops following the source, a reset one resumes."""
     if mirror is None or mirror.followed is None:
         return mirror
     own = mirror.followed.own.union(operation.settings.given()).difference(operation.reset)
@@ -80,13 +79,15 @@ def _with_own_settings(mirror: Mirror | None, operation: EditStream) -> Mirror |
 
 
 def edited(settings: StreamSettings, changes: StreamSettings, reset: tuple[str, ...]) -> StreamSettings:
-    """The settings of a stream after an edit."""
+    """Return the settings of a stream after an edit."""
     return replace(settings, **{**changes.given(), **dict.fromkeys(reset)})
 
 
 def _guarantees(before: Guarantees, operation: EditStream) -> Guarantees:
-    """The guarantees of a stream. Those that do not follow from an edited setting stay: another edit may have
-    changed them in between."""
+    """Return the guarantees after an edit.
+
+    Those that depend on no edited setting are kept, because another edit may have changed them meanwhile.
+    """
 
     def edits(name: str) -> bool:
         return name in operation.reset or getattr(operation.settings, name) is not None

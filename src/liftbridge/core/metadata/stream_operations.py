@@ -25,16 +25,14 @@ from liftbridge.proto import internal_pb2
 
 @dataclass(frozen=True, slots=True)
 class EditStream:
-    """Change settings and subjects of a stream. NOT_FOUND as in `DeleteStream`.
+    """The operation that changes the settings and subjects of a stream. It fails like `DeleteStream`.
 
     Two edits of different settings do not undo each other, because an edit has only what it changes.
 
     Attributes:
-        name, stream_id: as in `DeleteStream`.
-        settings: those that change. None leaves a setting as it is.
-        reset: names of settings that become None: the server's configuration holds again.
-        guarantees: of the stream afterwards. Only what follows from changed settings is used.
-        add_subjects, remove_subjects: see `stream_subjects.py`.
+        settings: the new values. None leaves a setting as it is.
+        reset: the names of settings that return to the server's default.
+        guarantees: the resulting guarantees. Only those that depend on a changed setting are used.
     """
 
     name: str
@@ -46,7 +44,6 @@ class EditStream:
     remove_subjects: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
-        """The stored form."""
         body = internal_pb2.EditStream(
             name=self.name,
             stream_id=self.stream_id.bytes,
@@ -64,9 +61,8 @@ class Purge:
     """The removal of the first messages of one partition.
 
     Attributes:
-        partition: its id.
         before: the lowest offset that stays.
-        leader_epoch: of the leader that has named the offset, at most one more than its high watermark.
+        leader_epoch: the epoch of the leader that chose `before`, at most its high watermark plus one.
     """
 
     partition: int
@@ -76,14 +72,10 @@ class Purge:
 
 @dataclass(frozen=True, slots=True)
 class PurgeStream:
-    """Remove the first messages of partitions.
+    """The operation that removes the oldest messages of partitions.
 
-    NOT_FOUND as in `DeleteStream`, or for a partition. FAILED_PRECONDITION if an unclean election came after
-    the offset was named: other messages may have it.
-
-    Attributes:
-        name, stream_id: as in `DeleteStream`.
-        partitions: what is removed of which.
+    Fails with NOT_FOUND for an unknown stream or partition. Fails with FAILED_PRECONDITION if there was an
+    unclean election after the offset was chosen, because other messages may have that offset now.
     """
 
     name: str
@@ -91,7 +83,6 @@ class PurgeStream:
     partitions: tuple[Purge, ...]
 
     def encode(self) -> bytes:
-        """The stored form."""
         body = internal_pb2.PurgeStream(
             name=self.name,
             stream_id=self.stream_id.bytes,
@@ -107,17 +98,13 @@ class PurgeStream:
 
 @dataclass(frozen=True, slots=True)
 class EraseMessages:
-    """Erase messages of a partition on all its replicas (`erasures.py`).
+    """The operation that erases messages of a partition on all replicas (`erasures.py`).
 
-    NOT_FOUND and FAILED_PRECONDITION as in `PurgeStream`. RESOURCE_EXHAUSTED if replicas have not completed
-    too many earlier erasures.
+    It fails like `PurgeStream`, and with RESOURCE_EXHAUSTED if too many earlier erasures are incomplete.
 
     Attributes:
-        name, stream_id: as in `DeleteStream`.
-        partition: its id.
-        offsets: of the messages.
-        leader_epoch: of the leader that has found them committed.
-        confirmed: so many erasures of the partition are complete on the brokers `confirmed_by`.
+        leader_epoch: the epoch of the leader that found the offsets committed.
+        confirmed: the number of the partition's erasures that all brokers in `confirmed_by` have completed.
     """
 
     name: str
@@ -129,7 +116,6 @@ class EraseMessages:
     confirmed_by: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
-        """The stored form."""
         body = internal_pb2.EraseMessages(
             name=self.name,
             stream_id=self.stream_id.bytes,

@@ -12,31 +12,32 @@ from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.recorded_subjects import partition_counts, partition_of_token
 
 
-class _Node:
-    """A token behind those of its parents. `streams` has the partition counts of those that end with it."""
+class _SubjectTrieNode:
+    """A node of the subject trie. `streams` has the partition counts of the streams whose subject ends
+    here."""
 
     __slots__ = ("children", "streams")
 
     def __init__(self) -> None:
-        self.children: dict[str, _Node] = {}
+        self.children: dict[str, _SubjectTrieNode] = {}
         self.streams: dict[str, int] = {}
 
-    def matching(self, token: str) -> list[_Node]:
-        """Return the children that have a token in common with this one, except for `>`."""
+    def matching(self, token: str) -> list[_SubjectTrieNode]:
+        """Return the children whose token overlaps with `token`, except for `>`."""
         if token == "*":  # noqa: S105
             return [child for name, child in self.children.items() if name != ">"]
         return [self.children[name] for name in (token, "*") if name in self.children]
 
 
 class SubjectIndex:
-    """The subjects of streams, by the names of these."""
+    """A trie of the subjects that streams record."""
 
     def __init__(self) -> None:
-        self._root = _Node()
+        self._root = _SubjectTrieNode()
         self._subjects: dict[str, Sequence[str]] = {}
 
     def put(self, stream: str, subjects: Sequence[str], partitions: int) -> None:
-        """Add or replace a stream. Its subjects differ from each other."""
+        """Add or replace a stream, whose subjects must be distinct."""
         self._put(stream, dict.fromkeys(subjects, partitions))
 
     def put_stream(self, stream: Stream) -> None:
@@ -48,7 +49,7 @@ class SubjectIndex:
         for subject, partitions in counts.items():
             node = self._root
             for token in subject.split("."):
-                node = node.children.setdefault(token, _Node())
+                node = node.children.setdefault(token, _SubjectTrieNode())
             node.streams[stream] = partitions
         self._subjects[stream] = tuple(counts)
 
@@ -67,8 +68,10 @@ class SubjectIndex:
             del nodes[-1].children[tokens.pop()]
 
     def recorders(self, subject: str) -> Iterator[tuple[str, int]]:
-        """Yield the stream and the id of each partition that gets some of the messages on a subject, which
-        may have wildcards. A partition comes once for each of its subjects that does."""
+        """Yield the stream and id of each partition that records some of the messages on `subject`.
+
+        The subject may have wildcards. A partition is yielded once for each of its subjects that overlaps.
+        """
         tokens = subject.split(".")
         nodes = [self._root]
         for place, token in enumerate(tokens, 1):
@@ -85,7 +88,7 @@ class SubjectIndex:
         yield from ((stream, 0) for node in nodes for stream in node.streams)
 
 
-def _later_partitions(node: _Node, last: str) -> Iterator[tuple[str, int]]:
+def _later_partitions(node: _SubjectTrieNode, last: str) -> Iterator[tuple[str, int]]:
     """Yield the partitions above 0 of the streams of a node whose numbers match a token."""
     number = partition_of_token(last)
     for stream, count in node.streams.items():
@@ -95,8 +98,8 @@ def _later_partitions(node: _Node, last: str) -> Iterator[tuple[str, int]]:
             yield stream, number
 
 
-def _all_below(node: _Node) -> Iterator[tuple[str, int]]:
-    """Yield all partitions of the streams with more tokens than a node."""
+def _all_below(node: _SubjectTrieNode) -> Iterator[tuple[str, int]]:
+    """Yield all partitions of the streams whose subjects end below a node."""
     below = list(node.children.values())
     while below:
         node = below.pop()

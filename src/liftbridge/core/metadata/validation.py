@@ -39,7 +39,7 @@ _NAME = re.compile(r"(?:[\w.:@-]|%[0-9A-Fa-f]{2})+")
 # Subjects on which NATS itself acts.
 _NATS_TOKENS = frozenset({"$SYS", "$JS", "$NRG"})
 # Spaces and control characters, which NATS does not allow in subjects and groups.
-_UNFIT = re.compile(r"[\x00-\x20\x7f]")
+_FORBIDDEN_CHARACTER = re.compile(r"[\x00-\x20\x7f]")
 _DEAD_LETTER_SUBJECT = re.compile(r"([^.]+)\.dead\.[0-9a-f]{32}")
 _SUBJECT = re.compile(rb"[^\x00-\x20\x7f.]+(?:\.[^\x00-\x20\x7f.]+)*")
 
@@ -57,13 +57,9 @@ def check_create_stream(
 ) -> int:
     """Check a client's request to create a stream, without the cluster state.
 
-    Arguments:
-        name, subject, group, partitions: as in the request.
-        settings: the overrides in the request.
-        namespace: the cluster's namespace; subjects below it are internal.
-        more_subjects: each is checked by itself. `stream_subjects.py` compares them.
-        is_copy: whether it is restored or a mirror. Only then may it have the subject of a dead-letter
-            stream.
+    Subjects below the cluster's `namespace` are internal. Only a restored or mirrored stream (`is_copy`) may
+    have the subject of a dead-letter stream. `more_subjects` are checked one by one here, and against each
+    other in `stream_subjects.py`.
 
     Returns the number of partitions to create. Raises MetadataError INVALID_ARGUMENT.
     """
@@ -78,8 +74,8 @@ def check_create_stream(
     _check_group(group)
     partitions = resolve_partitions(partitions, subject)
     check_settings(settings)
-    _check_answers(subject, settings)
-    _check_plain(group, settings)
+    _check_nats_acks(subject, settings)
+    _check_nats_plain(group, settings)
     check_subject_count([subject, *more_subjects])
     check_more_subjects(more_subjects, settings, namespace)
     return partitions
@@ -101,7 +97,7 @@ def check_more_subjects(subjects: Sequence[str], settings: StreamSettings, names
             raise invalid("one of the subjects is empty")
         check_stream_subject(subject)
         _check_foreign_subject(subject, namespace)
-        _check_answers(subject, settings)
+        _check_nats_acks(subject, settings)
 
 
 def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, down: int = 0) -> int:
@@ -110,8 +106,8 @@ def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, do
     Arguments:
         requested: as in the request: 0 means 1, -1 means every broker.
         brokers: number of brokers that take new partitions.
-        marked: number of brokers that do not, because an operator drains or removes them.
-        down: number of those that do not, because they are stopping, dead or starting.
+        marked: number of brokers that take none because an operator is draining or removing them.
+        down: number of brokers that take none because they are stopping, dead or starting.
 
     Raises MetadataError INVALID_ARGUMENT for any other number below 1, or one above the number of brokers.
     """
@@ -154,11 +150,10 @@ def check_edit_stream(
     added: Collection[str] = (),
     removed: Collection[str] = (),
 ) -> None:
-    """Check a client's request to change settings of a stream, and to add and remove subjects; MetadataError
-    INVALID_ARGUMENT."""
+    """Check a request to edit a stream's settings and subjects; MetadataError INVALID_ARGUMENT."""
     _check_not_reserved(stream.name, "its settings cannot be changed")
     check_settings(settings)
-    _check_plain(stream.group, settings)
+    _check_nats_plain(stream.group, settings)
     changed = {*reset, *settings.given()}
     check_subject_count(added)
     check_subject_count(removed)
@@ -176,7 +171,7 @@ def check_edit_stream(
         )
     for subject in stream.subjects:
         if subject not in removed:
-            _check_answers(subject, settings)
+            _check_nats_acks(subject, settings)
     fewest = min(len(partition.target) for partition in stream.partitions)
     if (settings.min_isr or 0) > fewest:
         raise invalid(
@@ -187,7 +182,7 @@ def check_edit_stream(
 
 
 def check_purge_stream(name: str) -> None:
-    """Check a client's request to remove messages; MetadataError INVALID_ARGUMENT for the server's own."""
+    """Check a request to purge a stream; MetadataError INVALID_ARGUMENT for internal streams."""
     _check_not_reserved(name, "the server needs its messages")
 
 
@@ -200,7 +195,7 @@ def check_stream_subject(subject: str) -> None:
     """Check the NATS subject of a stream, wildcards allowed; MetadataError INVALID_ARGUMENT."""
     if not subject:
         raise invalid("the stream needs a NATS subject")
-    unfit = _UNFIT.search(subject)
+    unfit = _FORBIDDEN_CHARACTER.search(subject)
     if unfit:
         raise invalid(
             f"subject {shown(subject)} contains {unfit.group()!r}; NATS subjects have no blanks or "
@@ -218,8 +213,8 @@ def check_stream_subject(subject: str) -> None:
 def check_publish_subject(subject: bytes) -> None:
     """Check a subject to publish to, as UTF-8 bytes; MetadataError INVALID_ARGUMENT.
 
-    Wildcard tokens are allowed: messages for a stream on `foo.*` are published to exactly this text, which
-        NATS accepts.
+    Wildcard tokens are allowed, because messages for a stream on `foo.*` are published to exactly that text,
+    which NATS accepts.
     """
     _check_subject_bytes(subject, "subject")
 
@@ -241,15 +236,15 @@ def dead_letter_namespace(name: str, subject: str) -> str | None:
 
 
 def records_requests(subject: str) -> bool:
-    """Whether a stream on a NATS subject also gets the requests and answers of any other programs."""
+    """Whether a stream on this subject would also record other programs' NATS requests and replies."""
     return subject == ">" or subject.startswith("*.")
 
 
 def check_ack_inbox(inbox: bytes) -> None:
     """Check the subject on which a client wants its ack, as UTF-8 bytes; MetadataError INVALID_ARGUMENT.
 
-    Wildcards are refused: the server subscribes to the inbox while it waits, and could take another message
-        for the ack.
+    Wildcards are refused, because the server subscribes to the inbox while it waits, and could mistake
+    another message for the ack.
     """
     _check_subject_bytes(inbox, "ackInbox")
     if not {b"*", b">"}.isdisjoint(inbox.split(b".")):
@@ -297,7 +292,7 @@ def _check_foreign_subject(subject: str, namespace: str) -> None:
 
 
 def _check_group(group: str) -> None:
-    unfit = _UNFIT.search(group)
+    unfit = _FORBIDDEN_CHARACTER.search(group)
     if unfit:
         raise invalid(
             f"group {shown(group)} contains {unfit.group()!r}; NATS queue groups have no blanks or "
@@ -334,7 +329,7 @@ def check_settings(settings: StreamSettings) -> None:
             raise invalid(f"{setting.request_field} must not be negative, got {value}")
 
 
-def _check_plain(group: str, settings: StreamSettings) -> None:
+def _check_nats_plain(group: str, settings: StreamSettings) -> None:
     if settings.nats_plain and group:
         raise invalid(
             f"natsPlain: another member of the load-balance group {shown(group)} would store each message a "
@@ -342,7 +337,7 @@ def _check_plain(group: str, settings: StreamSettings) -> None:
         )
 
 
-def _check_answers(subject: str, settings: StreamSettings) -> None:
+def _check_nats_acks(subject: str, settings: StreamSettings) -> None:
     if settings.nats_acks and records_requests(subject):
         raise invalid(
             f"natsAcks: a stream on subject {shown(subject)} would answer the requests to all other "

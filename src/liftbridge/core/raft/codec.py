@@ -1,9 +1,9 @@
 """Encodes Raft messages as protobuf (`proto/internal.proto`), and decodes them strictly.
 
-Anybody who can reach the port can send bytes. Whatever a node of this program would not write raises
-`CodecError`: an unknown kind, a number too large to count on from, entries that are not consecutive or have a
-later term than their sender, contradictory members. Unknown fields are ignored, because later versions may
-add some. This allows rolling upgrades.
+Anyone who can reach the port can send bytes, so everything that a real node would never send raises
+`CodecError`: an unknown kind, a counter close to overflow, entries that are not consecutive or have a later
+term than their sender, or an inconsistent membership. Unknown fields are ignored, so that later versions can
+add fields during a rolling upgrade.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _PLAIN: dict[str, tuple[type[Message], tuple[str, ...]]] = {
 }
 _NAMES = {kind: name for name, (kind, _) in _PLAIN.items()}
 _HEADER = ("source", "target", "term", "incarnation")
-_DRAWN = ("source", "target", "incarnation", "to_incarnation")
+_RANDOM_IDS = ("source", "target", "incarnation", "to_incarnation")  # may use all 64 bits
 
 MAX_MESSAGE_BYTES = 64 << 20
 """Larger than any message: an entry has at most half this size (`broker/metadata/journal_format.py`)."""
@@ -61,7 +61,7 @@ MAX_NUMBER = (1 << 63) - 1
 
 
 class CodecError(ValueError):
-    """Bytes that are not a valid message."""
+    """The bytes are not a valid Raft message."""
 
 
 def encode_message(message: Message) -> bytes:
@@ -83,31 +83,31 @@ def encode_message(message: Message) -> bytes:
 def decode_message(data: bytes) -> Message:
     """Decode a message from `encode_message`. Raises CodecError."""
     if len(data) > MAX_MESSAGE_BYTES:
-        raise CodecError(f"a message of a node has {len(data)} bytes, more than {MAX_MESSAGE_BYTES}")
+        raise CodecError(f"a Raft message has {len(data)} bytes, more than {MAX_MESSAGE_BYTES}")
     read = internal_pb2.RaftMessage()
     try:
         read.ParseFromString(data)
     except DecodeError as error:
-        raise CodecError("not a message of a node") from error
+        raise CodecError("not a Raft message") from error
     name = read.WhichOneof("body")
     if name is None:
-        raise CodecError("a message has no body, or one of another version")
+        raise CodecError("a Raft message has no body, or one of an unknown type")
     if not read.source or not read.target:
-        raise CodecError("a message of a node lacks its source or its target")
+        raise CodecError("a Raft message lacks its source or its target")
     kind, plain = _PLAIN[name]
     body = getattr(read, name)
     fields = {field: getattr(read, field) for field in _HEADER} | {
         field: getattr(body, field) for field in plain
     }
     for field, value in fields.items():
-        if field not in _DRAWN and isinstance(value, int):
+        if field not in _RANDOM_IDS and isinstance(value, int):
             _check_number(field, value)
     if kind is Append:
         fields["entries"] = _entries(body, read.term)
     elif kind is SnapshotChunk:
         fields["meta"] = _meta(body.meta, read.term)
         if body.offset + len(body.data) > body.total:
-            raise CodecError("a piece of a snapshot goes beyond its end")
+            raise CodecError("a snapshot chunk extends beyond the end of the snapshot")
     elif kind is VoteRequest:
         _check_term(body.last_term, read.term)
     return kind(**fields)
@@ -115,13 +115,13 @@ def decode_message(data: bytes) -> Message:
 
 def _check_number(field: str, value: int) -> None:
     if value > MAX_NUMBER:
-        raise CodecError(f"a message of a node has {value} for {field}, more than {MAX_NUMBER}")
+        raise CodecError(f"a Raft message has {value} for {field}, more than {MAX_NUMBER}")
 
 
 def _check_term(term: int, of_message: int) -> None:
     """Check that no entry has a higher term than the message that contains it."""
     if term > of_message:
-        raise CodecError(f"a message of term {of_message} speaks of an entry of term {term}")
+        raise CodecError(f"a message of term {of_message} refers to an entry of term {term}")
 
 
 def _entries(body: internal_pb2.RaftAppend, of_message: int) -> tuple[Entry, ...]:

@@ -20,8 +20,7 @@ Invariants, each with a test of its name:
 - Applied entries are committed, and on the disk of this node.
 - Members change one at a time, after an entry of the leader's own term was committed.
 
-This module has the rules for all nodes, followers and candidates. `leader.py` has those for leaders. The two
-refer to each other: a leadership sends and commits through its node.
+This module has the rules for all nodes, followers and candidates. `leader.py` has the rules for leaders.
 """
 
 from __future__ import annotations
@@ -55,18 +54,15 @@ from liftbridge.core.raft.snapshot_receiver import SnapshotReceiver
 
 
 class Raft:
-    """One Raft node.
+    """The Raft state machine of one node.
 
     Attributes:
-        node_id: its id.
-        incarnation: number of this run.
-        options: limits and times.
-        role: its role in the current term.
+        incarnation: a random number that identifies this run of the process.
         leader: the leader of the current term; None if unknown.
-        snapshot_too_large: size of a snapshot that the leader offers but this node does not accept, so that
-            it cannot catch up; 0 for none.
-        log: its log; read only.
-        sequence: number of the last message to a follower.
+        snapshot_too_large: the size of a snapshot that the leader offers but that exceeds this node's limit,
+            so that the node cannot catch up; 0 for none.
+        log: the entries in memory; read only.
+        sequence: the sequence number of the last message sent to a follower.
     """
 
     def __init__(
@@ -80,14 +76,8 @@ class Raft:
     ) -> None:
         """Start as a follower with the stored state.
 
-        Arguments:
-            node_id: the id in the storage.
-            incarnation: a random number for this run.
-            stored: the stored state.
-            options: limits and times.
-            jitter: a random number for the first timeout.
-            applied: index of the newest entry that the state machine has applied, if it is ahead of the
-                snapshot.
+        `jitter` is a random number for the first election timeout. `applied` is the index of the newest entry
+        that the state machine has applied, if that is beyond the snapshot.
         """
         assert node_id > 0
         self.node_id = node_id
@@ -103,12 +93,12 @@ class Raft:
         self._hard = stored.hard_state
         if self._hard.term < self.log.last_term:
             raise InvariantError(f"the disk has term {self._hard.term} and an entry of {self.log.last_term}")
-        # What is to be written, and what is known to be on disk.
+        # The state last handed to the caller for writing, and the state confirmed to be on disk.
         self._hard_handed = self._hard_persisted = self._hard
         self._entries_handed = self.log.last_index
         self._pending: list[PendingWrite] = []
         self._token = 0
-        self._applied = max(self.log.base_index, applied)  # given out for application
+        self._applied = max(self.log.base_index, applied)  # the last entry handed to the caller to apply
         self.log.commit = max(self.log.commit, applied)
         if self.log.members.voters == {node_id}:
             # The disk of the only voter is a majority.
@@ -138,7 +128,7 @@ class Raft:
 
     @property
     def vote(self) -> NodeId | None:
-        """The node for which it has voted in this term."""
+        """The node that this node has voted for in the current term."""
         return self._hard.vote
 
     @property
@@ -162,8 +152,7 @@ class Raft:
 
     @property
     def leads_durably(self) -> bool:
-        """Whether it is the leader and has committed an entry of its term, so that it knows all committed
-        entries."""
+        """Whether this node leads and has committed an entry of its term, and so knows all commits."""
         return self._lead is not None and self._lead.established
 
     @property
@@ -188,7 +177,7 @@ class Raft:
                 self._follow(self.term, None)
         elif self._elapsed >= self._timeout:
             self._reset_timer()
-            self.leader = None  # otherwise nodes that may not campaign would protect it forever
+            self.leader = None  # otherwise nodes that cannot campaign would refuse votes forever
             if self._may_campaign:
                 self._campaign(pre=True)
 
@@ -217,7 +206,7 @@ class Raft:
         elif isinstance(message, AppendReply | SnapshotReply):
             if self._lead is not None and message.to_incarnation == self.incarnation:
                 self._lead.on_reply(message)
-                self._after_leading()
+                self._step_down_if_removed()
         elif isinstance(message, TimeoutNow) and self._may_campaign and self._lead is None:
             self._reset_timer()
             self._campaign(pre=False, forced=True)
@@ -261,19 +250,19 @@ class Raft:
         return self._lead is not None and self._lead.transfer(node)
 
     def read_index(self, context: object) -> bool:
-        """Request a linearizable read. `Ready.reads` has the answer when the applied state is new enough.
+        """Request a linearizable read, whose index will appear in `Ready.reads`.
 
-        Returns whether this node can answer: only a leader that has committed an entry of its term can, and
-            only for `Options.max_reads` reads at a time. If it stops leading, the context is in
-            `Ready.unanswered`.
+        Return whether the request was accepted. That requires a leader that has committed an entry of its
+        term and has fewer than `Options.max_reads` pending reads. If the node stops leading, the context
+        appears in `Ready.unanswered` instead.
         """
         if self._lead is None or not self._lead.read(context):
             return False
-        self._after_leading()
+        self._step_down_if_removed()
         return True
 
     def compact(self, snapshot: Snapshot) -> None:
-        """The state machine has stored a snapshot, so the entries that it covers can be dropped.
+        """Drop the entries covered by a snapshot that the state machine has stored.
 
         A snapshot older than one installed by the leader in the meantime is ignored. Raises InvariantError if
         the snapshot does not follow an applied entry of the log.
@@ -329,12 +318,12 @@ class Raft:
         return ready
 
     def persisted(self, token: int) -> None:
-        """Everything that the `Ready` with this token asked to store is on disk.
+        """Record that everything that the `Ready` with this token asked to store is on disk.
 
         Raises InvariantError for a token out of order.
         """
         if not self._pending or self._pending[0].token != token:
-            raise InvariantError(f"ready {token} is reported as stored, out of turn")
+            raise InvariantError(f"Ready {token} was reported as persisted out of order")
         pending = self._pending.pop(0)
         hard, snapshot = pending.hard, pending.snapshot
         self._hard_persisted = hard
@@ -349,7 +338,7 @@ class Raft:
             self._count_vote(self.node_id, granted=True)
         if self._lead is not None:
             self._lead.own_progress()
-            self._after_leading()
+            self._step_down_if_removed()
 
     @property
     def _applicable(self) -> int:
@@ -395,7 +384,7 @@ class Raft:
         # A node with a responsive leader does not help another node to replace it.
         if self._hears_leader and not request.forced:
             if self._lead is not None:
-                self._lead.tell_if_removed(request.source)
+                self._lead.notify_if_removed(request.source)
             if request.term < self.term:
                 self._refuse_vote(request)
             return
@@ -454,7 +443,7 @@ class Raft:
         self.role, self.leader = Role.LEADER, self.node_id
         self._lead = Leadership(self)
         self._lead.begin()
-        self._after_leading()
+        self._step_down_if_removed()
 
     def _follow(self, term: int, leader: NodeId | None) -> None:
         """Become a follower. The term must not be older than the current one."""
@@ -467,8 +456,8 @@ class Raft:
             self._reset_timer()
         self.role, self.leader = Role.FOLLOWER, leader
 
-    def _after_leading(self) -> None:
-        """Stop leading after the own removal from the voters is committed."""
+    def _step_down_if_removed(self) -> None:
+        """Step down once this node's removal from the voters is committed."""
         outside = self.node_id not in self.log.members.voters
         if self._lead is not None and outside and self.log.commit >= self.log.members_index:
             self._lead.leave()
@@ -484,10 +473,10 @@ class Raft:
         """Handle a message that only the leader of a term sends."""
         if message.term < self.term:
             # The sender learns about the new term and steps down.
-            self._after_write.append(self._append_reply(message, accepted=False, match=0))
+            self._refuse_append(message)
             return
         if self._lead is not None:
-            raise InvariantError(f"two lead in term {self.term}: {self.node_id} and {message.source}")
+            raise InvariantError(f"two leaders in term {self.term}: {self.node_id} and {message.source}")
         self._follow(message.term, message.source)
         self._reset_timer()
         if isinstance(message, Append):
@@ -529,7 +518,7 @@ class Raft:
         else:
             self._after_write.append(reply)
 
-    def _refuse_append(self, message: Append) -> None:
+    def _refuse_append(self, message: Append | SnapshotChunk) -> None:
         self._after_write.append(self._append_reply(message, accepted=False, match=0))
 
     def _append_reply(self, message: Append | SnapshotChunk, *, accepted: bool, match: int) -> AppendReply:
@@ -604,7 +593,7 @@ class Raft:
     def send(self, message: Message) -> None:
         """Send a message that does not have to wait for the disk."""
         if self._hard_persisted.term != self.term:
-            raise InvariantError(f"a leader speaks in term {self.term}, which its disk does not have")
+            raise InvariantError(f"a leader sends in term {self.term} before that term is on its disk")
         self._messages.append(message)
 
     def answer_read(self, context: object, index: int) -> None:
@@ -615,5 +604,5 @@ class Raft:
         if self._lead is None:
             return Refusal.NOT_LEADER
         result = self._lead.change_members(change)
-        self._after_leading()
+        self._step_down_if_removed()
         return result

@@ -52,13 +52,12 @@ class Log:
 
     @property
     def members_index(self) -> int:
-        """Index of this entry, or of the base."""
+        """The index of the newest membership entry, or of the base if there is none."""
         return self._members[-1][0]
 
     @property
     def members_before(self) -> Members:
-        """The committed members. They differ from `members` while the newest change is not known to be
-        committed."""
+        """The committed membership, which differs from `members` while a change is uncommitted."""
         committed = self.members_index <= self.commit or len(self._members) == 1
         return self._members[-1 if committed else -2][1]
 
@@ -106,8 +105,7 @@ class Log:
         return self._entries[start : None if count is None else start + count]
 
     def batch_after(self, index: int, count: int, size: int) -> tuple[Entry, ...]:
-        """Return the entries after an index for a message: at most `count` and `size` bytes, but at least
-        one."""
+        """Return up to `count` entries and `size` bytes after `index`, but at least one entry."""
         taken: list[Entry] = []
         start = index - self.base_index
         for entry in self._entries[start : start + count]:
@@ -133,7 +131,7 @@ class Log:
     def truncate(self, index: int) -> None:
         """Remove the entry at `index` and all later ones. Raises InvariantError for a committed entry."""
         if index <= self.commit:
-            raise InvariantError(f"entry {index} is committed, up to {self.commit}, and was to be removed")
+            raise InvariantError(f"cannot truncate entry {index}, which is committed (up to {self.commit})")
         del self._entries[index - self.base_index - 1 :]
         while self._members[-1][0] >= index and len(self._members) > 1:
             self._members.pop()
@@ -152,8 +150,7 @@ class Log:
         self._members = [(index, members), *(known for known in self._members if known[0] > index)]
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Replace the log by a snapshot of the leader. Later entries stay if the log contains the snapshot's
-        last entry.
+        """Replace the log by a leader's snapshot. Later entries stay if the log has its last entry.
 
         Raises InvariantError if the snapshot is not newer than the committed entries.
         """

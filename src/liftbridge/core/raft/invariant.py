@@ -8,8 +8,7 @@ from __future__ import annotations
 
 
 class InvariantError(Exception):
-    """The state contradicts the protocol, because of a bug or because a disk or another node returns wrong
-    data.
+    """A Raft invariant is violated, because of a bug or because a disk or peer returned wrong data.
 
     The node has to stop. Its stored data has not changed, so it can be restarted.
     """

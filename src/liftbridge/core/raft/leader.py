@@ -38,7 +38,7 @@ from liftbridge.core.raft.ready import Refusal
 
 
 class Node(Protocol):
-    """What a leader uses of its node, which is `core.Raft`."""
+    """The interface of a Raft node that its leader state uses."""
 
     node_id: NodeId
     options: Options
@@ -56,8 +56,8 @@ class Node(Protocol):
 
 
 @dataclass(slots=True)
-class _Read:
-    """A read that waits until a majority has answered a message that was sent after its request."""
+class _PendingRead:
+    """A linearizable read that waits for a majority to answer a message sent after the read began."""
 
     context: object
     commit: int
@@ -66,7 +66,7 @@ class _Read:
 
 
 class Leadership:
-    """The leader's part of a node.
+    """The state that a Raft node has while it is the leader.
 
     Attributes:
         progress: the known state of each other member, and of recently removed ones.
@@ -85,7 +85,7 @@ class Leadership:
         self.lost = False
         self._transfer_ticks = 0
         self._ticks = 0
-        self._reads: list[_Read] = []
+        self._reads: list[_PendingRead] = []
 
     @property
     def established(self) -> bool:
@@ -104,11 +104,11 @@ class Leadership:
                 for index, (kind, data) in enumerate(items, self._log.last_index + 1)
             ]
         )
-        self._know_members()
+        self._track_members()
         self._send_all()
 
     def own_progress(self) -> None:
-        """The leader's own disk has more entries."""
+        """Advance the commit index, now that more entries are on the leader's own disk."""
         self._advance_commit()
 
     # -- time ------------------------------------------------------------------------------------------
@@ -134,10 +134,10 @@ class Leadership:
             if self._log.term_at(progress.next - 1) is None:
                 self._send(node, progress)
             else:
-                # Without entries, because they would be sent to an unreachable node again and again.
+                # Send no entries, which would otherwise be resent to an unreachable node at every heartbeat.
                 self._send_append(node, progress, progress.next - 1, ())
             return
-        self._tell(node, progress)
+        self._send_commit(node, progress)
         if progress.mode is Mode.SNAPSHOT and progress.idle_heartbeats():
             progress.waiting = False
             self._send(node, progress)
@@ -179,7 +179,7 @@ class Leadership:
         few = len(progress.in_flight) < self._options.max_in_flight
         return few and progress.in_flight_bytes < self._options.max_in_flight_bytes
 
-    def _tell(self, node: NodeId, progress: Progress) -> None:
+    def _send_commit(self, node: NodeId, progress: Progress) -> None:
         """Send a heartbeat with the commit index, limited to entries that the follower is known to have."""
         self._send_append(node, progress, self._proven(progress), ())
 
@@ -219,16 +219,16 @@ class Leadership:
             )
         )
 
-    def tell_commit(self) -> None:
+    def broadcast_commit(self) -> None:
         """Send the commit index to followers without waiting for the next entries."""
         for node, progress in self.progress.items():
             known = min(self._log.commit, progress.match)
             if progress.mode is Mode.REPLICATE and progress.commit_sent < known:
-                self._tell(node, progress)
+                self._send_commit(node, progress)
 
     def leave(self) -> None:
-        """Send the commit index before this node steps down. One follower may campaign at once."""
-        self.tell_commit()
+        """Send the commit index before stepping down, and ask one up-to-date voter to campaign at once."""
+        self.broadcast_commit()
         for node in sorted(self._log.members.voters & self.progress.keys()):
             if self.progress[node].match == self._log.last_index:
                 self._core.send(TimeoutNow(*self._core.header(node)))
@@ -237,10 +237,10 @@ class Leadership:
     # -- answers ---------------------------------------------------------------------------------------
 
     def on_reply(self, reply: AppendReply | SnapshotReply) -> None:
-        """Handle an answer of a follower to this run of the node in the current term."""
+        """Handle a follower's reply that is addressed to this incarnation and term."""
         progress = self.progress.get(reply.source)
         if progress is None:
-            self.tell_if_removed(reply.source)
+            self.notify_if_removed(reply.source)
             return
         progress.active = progress.responsive = True
         progress.answered = self._ticks
@@ -265,7 +265,7 @@ class Leadership:
         if advanced:
             self._advance_commit()
             if not progress.in_flight and progress.commit_sent < min(self._log.commit, progress.match):
-                self._tell(reply.source, progress)  # no later message has the commit index
+                self._send_commit(reply.source, progress)  # no later message would carry the commit index
 
     def _matched(self, progress: Progress, node: NodeId, index: int) -> bool:
         if index > self._log.last_index:
@@ -276,7 +276,7 @@ class Leadership:
         return advanced
 
     def _ask_again(self, node: NodeId, progress: Progress) -> None:
-        """The follower has stored entries, but its answer was lost. Ask again."""
+        """Ask a follower to acknowledge entries again, because its reply was lost."""
         last = progress.in_flight[0][1]
         if self._log.term_at(last) is None:
             progress.replicate(self._core.sequence + 1)  # sends a snapshot
@@ -285,17 +285,17 @@ class Leadership:
 
     def _on_refused(self, progress: Progress, reply: AppendReply) -> None:
         if reply.prev_index <= progress.match and reply.sequence > progress.known:
-            # It has refused what it was known to have: an earlier copy has replaced its journal.
-            progress.lost(self._core.sequence + 1, self._place(reply) + 1)
+            # The follower rejects an entry that it had acked, so its journal was restored from a backup.
+            progress.lost(self._core.sequence + 1, self._probe_index(reply) + 1)
             return
         outdated = reply.sequence < progress.since or reply.prev_index <= progress.match
         if outdated or progress.mode is Mode.SNAPSHOT:
             return
         if progress.mode is Mode.PROBE and reply.prev_index != progress.next - 1:
             return
-        progress.probe(self._core.sequence + 1, self._place(reply) + 1)
+        progress.probe(self._core.sequence + 1, self._probe_index(reply) + 1)
 
-    def _place(self, reply: AppendReply) -> int:
+    def _probe_index(self, reply: AppendReply) -> int:
         """Return the greatest index below the refused one at which the logs may match."""
         place = self._log.last_at_most(reply.hint_term, min(reply.last_index, reply.prev_index - 1))
         if self._log.term_at(place) != reply.hint_term:
@@ -323,7 +323,7 @@ class Leadership:
         index = quorum.committed_index(self._log.members.voters, match)
         if index > self._log.commit and self._log.term_at(index) == self._core.term:
             self._log.commit = index
-            self.tell_commit()
+            self.broadcast_commit()
             self._forget_removed()
 
     # -- members ---------------------------------------------------------------------------------------
@@ -388,7 +388,7 @@ class Leadership:
             return Refusal.LAST_VOTER
         return Members(members.voters - {node}, members.learners - {node})
 
-    def _know_members(self) -> None:
+    def _track_members(self) -> None:
         for node in sorted(self._log.members.all - {self._core.node_id}):
             if node not in self.progress:
                 self.progress[node] = Progress(next=self._log.last_index)
@@ -399,9 +399,9 @@ class Leadership:
             return
         for node in [node for node in self.progress if node not in self._log.members.all]:
             del self.progress[node]
-            self.tell_if_removed(node)
+            self.notify_if_removed(node)
 
-    def tell_if_removed(self, node: NodeId) -> None:
+    def notify_if_removed(self, node: NodeId) -> None:
         """Notify a node that it is not a member, if its removal is committed; it may still campaign."""
         committed = self._log.members_index <= self._log.commit and self.established
         if committed and node not in self._log.members.all:
@@ -410,8 +410,7 @@ class Leadership:
     # -- transfer and reads ----------------------------------------------------------------------------
 
     def transfer(self, node: NodeId) -> bool:
-        """Transfer the leadership to a voter as soon as it is up to date. Returns whether the transfer has
-        begun."""
+        """Start a leadership transfer, which completes when the voter is up to date. Return if it started."""
         if node == self._core.node_id or node not in self._log.members.voters or not self.established:
             return False
         self.successor, self._transfer_ticks = node, 0
@@ -424,15 +423,17 @@ class Leadership:
             self._core.send(TimeoutNow(*self._core.header(node)))
 
     def read(self, context: object) -> bool:
-        """Answer a read after a majority has answered a message that is sent from now on. Returns whether
-        this is possible."""
+        """Start a linearizable read, which completes when a majority answers a heartbeat.
+
+        Return False if the read cannot be accepted now.
+        """
         if not self.established:
             return False
         if len(self._reads) >= self._options.max_reads:
             return False
-        self._reads.append(_Read(context, self._log.commit, self._core.sequence + 1))
+        self._reads.append(_PendingRead(context, self._log.commit, self._core.sequence + 1))
         for node, progress in self.progress.items():
-            self._tell(node, progress)
+            self._send_commit(node, progress)
         self._finish_reads()
         return True
 

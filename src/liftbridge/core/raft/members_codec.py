@@ -9,7 +9,7 @@ from liftbridge.proto import internal_pb2
 
 
 class MembersError(ValueError):
-    """Bytes that are not valid members."""
+    """The bytes are not a valid Raft membership."""
 
 
 def encode_members(members: Members) -> bytes:

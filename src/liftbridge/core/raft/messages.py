@@ -1,4 +1,4 @@
-"""The messages between nodes, and the state that nodes store. Values without behaviour.
+"""The messages between Raft nodes, and the state that nodes store. All are plain values.
 
 Each message has the term, the id and the incarnation of its sender. The incarnation is a random number that
 each start of a process draws. A reply names the incarnation and the sequence number of the message that it
@@ -46,7 +46,7 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """The members of the cluster. Learners receive the log but do not vote."""
+    """The membership of a Raft cluster. Learners receive the log but do not vote."""
 
     voters: frozenset[NodeId] = frozenset()
     learners: frozenset[NodeId] = frozenset()
@@ -56,7 +56,6 @@ class Members:
 
     @property
     def all(self) -> frozenset[NodeId]:
-        """All voters and learners."""
         return self.voters | self.learners
 
 
@@ -89,10 +88,10 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest(Message):
-    """A request for a vote. With `pre`, it asks how the node would vote in the next term.
+    """A request for a vote. With `pre`, it only asks how the node would vote in the next term.
 
-    `last_index` and `last_term` are those of the candidate's newest entry. `ballot` counts its elections.
-    `forced`: a leadership transfer, so nodes must not refuse because they have a leader.
+    `last_index` and `last_term` describe the candidate's newest entry, and `ballot` counts its elections.
+    `forced` marks a leadership transfer, which nodes must not refuse because they have a leader.
     """
 
     pre: bool
@@ -114,8 +113,7 @@ class VoteReply(Message):
 
 @dataclass(frozen=True, slots=True)
 class Append(Message):
-    """Entries that follow the one at `prev_index`, which must have `prev_term`. `commit` is the leader's
-    commit index."""
+    """A leader's request to append entries after the one at `prev_index`, which must have `prev_term`."""
 
     sequence: int
     prev_index: int
@@ -128,9 +126,9 @@ class Append(Message):
 class AppendReply(Message):
     """The answer to an `Append` of this incarnation and sequence.
 
-    `accepted`: the follower has the leader's log up to `match` on disk. Otherwise its entry at `prev_index`
-        is missing or has the term `hint_term`, which starts at `hint_index`. `last_index` is that of its
-        newest entry, on disk or not.
+    If `accepted`, the follower has the leader's log up to `match` on disk. Otherwise its entry at
+    `prev_index` is missing or has the term `hint_term`, which starts at `hint_index`. `last_index` is the
+    follower's newest entry, whether on disk or not.
     """
 
     to_incarnation: int
@@ -157,9 +155,10 @@ class SnapshotChunk(Message):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotReply(Message):
-    """The answer to a `SnapshotChunk`: the number of received bytes of the snapshot of `index`. With
-    `installed`, the snapshot is not needed, or no longer: the follower has the leader's log up to `index` on
-    disk."""
+    """The reply to a `SnapshotChunk`, with the number of bytes received of the snapshot at `index`.
+
+    With `installed`, the transfer is over: the follower has the leader's log up to `index` on disk.
+    """
 
     to_incarnation: int
     sequence: int
@@ -170,11 +169,11 @@ class SnapshotReply(Message):
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow(Message):
-    """The leader asks its successor to start an election at once."""
+    """A leader's request that its chosen successor start an election at once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Removed(Message):
-    """The leader reports that the committed entry at `index` has removed the target."""
+    """A leader's notice that the committed entry at `index` has removed the receiver from the cluster."""
 
     index: int

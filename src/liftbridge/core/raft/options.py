@@ -24,7 +24,7 @@ class Options:
             a random part of up to the same length. A leader steps down after this time without answers from a
             majority.
         heartbeat_ticks: time between two messages of a leader to a follower.
-        max_append_entries, max_append_bytes: of one message, which always has at least one entry.
+        max_append_entries, max_append_bytes: the limits of one message, which always has at least one entry.
         max_in_flight, max_in_flight_bytes: unanswered messages with entries to one follower, and the size of
             these entries. One message is always sent.
         chunk_bytes: size of the part of a snapshot in one message.
@@ -48,7 +48,9 @@ class Options:
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks:
-            raise ValueError(f"a heartbeat every {self.heartbeat_ticks} of {self.election_ticks} ticks")
+            raise ValueError(
+                f"heartbeat_ticks must be 1 to {self.election_ticks - 1}, not {self.heartbeat_ticks}"
+            )
         for name in _POSITIVE:
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} has to be at least 1")

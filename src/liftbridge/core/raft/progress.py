@@ -34,7 +34,6 @@ class Progress:
         next: index of the next entry to send.
         match: the follower has the leader's log up to this index on disk.
         known: sequence number of the last message that was sent before `match` was known.
-        mode: the way in which entries are sent.
         since: sequence number of the first message in this mode.
         active: whether it has answered since the last quorum check.
         answered: the leader's tick at its last answer; None before the first.
@@ -45,7 +44,7 @@ class Progress:
         in_flight_bytes: the sum of these sizes.
         snapshot: the snapshot that is being sent.
         offset: number of its bytes that have arrived.
-        chunk: sequence number of the last part.
+        chunk: sequence number of the last snapshot chunk.
         responsive: whether it has answered since the last heartbeat.
     """
 
@@ -72,7 +71,7 @@ class Progress:
         self.next = max(following, self.match + 1)
 
     def lost(self, sequence: int, following: int) -> None:
-        """The follower's disk has lost entries: probe from `following` on, whatever was known."""
+        """Forget the match index of a follower that has lost entries, and probe from `following` on."""
         self.match = 0
         self.probe(sequence, following)
 
@@ -86,13 +85,13 @@ class Progress:
         self.snapshot = snapshot
 
     def sent(self, sequence: int, last: int, size: int) -> None:
-        """A message with `size` bytes of entries up to `last` was sent."""
+        """Record that a message with `size` bytes of entries up to `last` was sent."""
         self.next = last + 1
         self.in_flight.append((sequence, last, size))
         self.in_flight_bytes += size
 
     def matched(self, index: int) -> bool:
-        """The follower has everything up to `index`. Returns whether this is new."""
+        """Record that the follower has all entries up to `index`. Return whether that is an advance."""
         while self.in_flight and self.in_flight[0][1] <= index:
             self.in_flight_bytes -= self.in_flight.popleft()[2]
         if index <= self.match:
@@ -102,7 +101,7 @@ class Progress:
         return True
 
     def is_missing(self, sequence: int, last_index: int) -> bool:
-        """Whether a message with entries was lost: a later one is answered, and the log ends before it."""
+        """Whether an append was lost: a later message is answered, but the follower lacks the entries."""
         return bool(self.in_flight) and self.in_flight[0][0] < sequence and last_index < self.in_flight[0][1]
 
     def is_unanswered(self, sequence: int) -> bool:
@@ -110,10 +109,9 @@ class Progress:
         return bool(self.in_flight) and self.in_flight[0][0] < sequence
 
     def idle_heartbeats(self) -> bool:
-        """Check at a heartbeat whether a part of a snapshot was lost: it was unanswered at the previous
-        heartbeat, too.
+        """Return whether the pending snapshot chunk was already unanswered at the last heartbeat.
 
-        Only for responsive followers. Otherwise it would be repeated for an unreachable one again and again.
+        Only a responsive follower counts, so that chunks are not resent to an unreachable one forever.
         """
         idle = self.waiting and self._chunk_at_heartbeat == self.chunk and self.responsive
         self._chunk_at_heartbeat, self.responsive = self.chunk, False

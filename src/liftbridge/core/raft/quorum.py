@@ -1,4 +1,4 @@
-"""Majorities: functions of the voters and of what is known about each."""
+"""Majority calculations over the voters of a Raft cluster."""
 
 from __future__ import annotations
 

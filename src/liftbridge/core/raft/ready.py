@@ -1,4 +1,4 @@
-"""What the Raft core (`core.py`) asks its caller to store and send, and the stored state it starts from."""
+"""The types through which the Raft core talks to its caller: the initial state, and batches of work."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ class Role(Enum):
 
 
 class Refusal(Enum):
-    """The reason why a change of the members is refused."""
+    """The reason why a Raft membership change is refused."""
 
-    NOT_LEADER = "this node does not lead"
+    NOT_LEADER = "this node is not the leader"
     TOO_EARLY = "the leader has not committed an entry of its own term yet"
-    CHANGING = "another change of the members is under way"
-    SAME = "the members are so already"
+    CHANGING = "another membership change is in progress"
+    SAME = "the requested membership is already in effect"
     UNKNOWN = "there is no such learner"
     BEHIND = "the learner is too far behind to become a voter"
-    TOO_FEW = "too few of the new voters answer, so nothing could be committed"
+    TOO_FEW = "too few of the new voters respond, so nothing could be committed"
     LAST_VOTER = "the last voter cannot be removed"
 
 
@@ -47,8 +47,8 @@ class Stored:
 class PendingWrite:
     """A write that a `Ready` has requested and that is not confirmed yet.
 
-    `last`: after the confirmation, the entries up to this index are on disk in their current form. A
-        truncation lowers it, because the disk has earlier entries only until the truncation is written.
+    Once it is confirmed, the entries up to `last` are on disk in their current form. A later truncation
+    lowers `last`, because the written entries beyond that point are obsolete.
     """
 
     token: int
@@ -59,7 +59,7 @@ class PendingWrite:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The next actions, in this order.
+    """A batch of work that the Raft core asks its caller to execute, in this order.
 
     Attributes:
         messages: send at once.

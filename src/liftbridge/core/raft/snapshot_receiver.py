@@ -13,7 +13,7 @@ from liftbridge.core.raft.messages import SnapshotChunk
 
 
 class SnapshotReceiver:
-    """What has arrived of one snapshot: the one that the last piece was of."""
+    """Reassembles a snapshot from its chunks. A chunk of another snapshot discards the partial one."""
 
     def __init__(self) -> None:
         self._first: SnapshotChunk | None = None
@@ -21,13 +21,13 @@ class SnapshotReceiver:
 
     @property
     def received(self) -> int:
-        """Bytes that have arrived, from the beginning on."""
+        """The number of contiguous bytes received so far."""
         return len(self._data)
 
     def take(self, chunk: SnapshotChunk) -> bytes | None:
-        """Add a piece. Returns the whole with the last one, None before that.
+        """Add a chunk. Return the snapshot data if it is now complete, and None otherwise.
 
-        A whole that is not what its checksum says is forgotten: it is asked for from the beginning.
+        Data with a wrong checksum is discarded, so that the leader resends it from the beginning.
         """
         if self._first is None or not _same_snapshot(self._first, chunk):
             self._first, self._data = chunk, bytearray()
@@ -41,11 +41,10 @@ class SnapshotReceiver:
         return state if whole else None
 
     def clear(self) -> None:
-        """Forget what has arrived."""
         self._first, self._data = None, bytearray()
 
     def clear_up_to(self, index: int) -> None:
-        """Forget what has arrived of a snapshot that is not newer than an entry."""
+        """Discard the partial snapshot unless it covers entries beyond `index`."""
         if self._first is not None and self._first.meta.index <= index:
             self.clear()
 
