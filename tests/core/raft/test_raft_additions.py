@@ -130,7 +130,7 @@ def test_own_snapshot_older_than_installed_one_is_ignored():
 
 def test_second_leader_of_a_term_raises_error():
     core = established()
-    with pytest.raises(InvariantError, match="two lead in term 2"):
+    with pytest.raises(InvariantError, match="two leaders in term 2"):
         core.step(append(core, (1, 1), source=3))
 
 

@@ -71,7 +71,7 @@ def test_append_3_matching_entry_stays_with_all_behind_it():
 
 def test_append_3_committed_entry_is_never_removed():
     core = node(2, 2, applied=3)
-    with pytest.raises(InvariantError, match="entry 3 is committed"):
+    with pytest.raises(InvariantError, match="entry 3, which is committed"):
         core.step(append(core, (2, 2), [command(3, 3)], term=3))
 
 
@@ -622,7 +622,7 @@ def test_token_out_of_order_raises_error():
     first = core.ready()
     core.step(VoteReply(2, 1, 2, 5, True, True, 77, 1))
     second = core.ready()
-    with pytest.raises(InvariantError, match="out of turn"):
+    with pytest.raises(InvariantError, match="out of order"):
         core.persisted(second.token)
     del first
 
