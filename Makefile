@@ -96,7 +96,7 @@ torture: $(VENV)/.test
 	  tests/log/test_log_kill_everywhere.py tests/log/test_log_errors_everywhere.py tests/log/test_log_open_files.py \
 	  tests/log/test_log_begin_disk.py tests/log/test_log_kill9.py tests/log/test_log_machine.py \
 	  tests/log/test_log_compaction_machine.py tests/log/test_log_replica.py \
-	  tests/core/replication/test_replication_world.py
+	  tests/sim/test_sim_cluster.py tests/sim/test_sim_consensus.py
 
 # Profiles take turns; FIRST is where to begin, as the same seeds do the same again.
 SEEDS ?= 10000

@@ -345,10 +345,10 @@ async def test_lost_messages_only_cause_delay(tmp_path):
 async def test_invalid_membership_change_is_refused(tmp_path):
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
-        with pytest.raises(MembershipChangeError, match="the members are so already"):
+        with pytest.raises(MembershipChangeError, match="the requested membership is already in effect"):
             await leader.change_members(lambda core: core.add_learner(1))
         follower = next(node for node in nodes.running.values() if node is not leader)
-        with pytest.raises(MembershipChangeError, match="this node does not lead"):
+        with pytest.raises(MembershipChangeError, match="this node is not the leader"):
             await follower.change_members(lambda core: core.add_learner(4))
 
 

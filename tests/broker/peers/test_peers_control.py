@@ -265,7 +265,7 @@ HEAD = (1).to_bytes(8, "little")
         (b"\x81\x02" + HEAD + b"\x41" + b"k" * 65, "without a kind"),
         (b"\x81\x02" + HEAD + b"\x01\xff", "no known kind"),
         (b"\x81\x04" + HEAD, "cut off"),
-        (b"\x80\x01\xff\xff", "not a message of a node"),
+        (b"\x80\x01\xff\xff", "not a Raft message"),
         (b"\x85x", "of priority 5"),
     ],
 )
